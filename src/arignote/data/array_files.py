@@ -84,7 +84,7 @@ class ArrayFiles:
         path = self.path / name
         try:
             if self.path.is_dir():
-                # As a plain array, because each slice of an np.memmap runs Python code.
+                # Use a plain array, because slicing an np.memmap runs Python code every time.
                 array = np.asarray(np.lib.format.open_memmap(path, mode="r"))
             else:
                 with zipfile.ZipFile(self.path) as archive, archive.open(name) as member:

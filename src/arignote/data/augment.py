@@ -68,7 +68,7 @@ def random_windows(augment: Augment, bits: Bits, size: Size, whole: Size) -> Win
     )
     if augment.crop == "crop":
         pads = tuple(side // 8 for side in size) if size == whole else (0, 0)
-        # From 24 random bits each.
+        # Each offset uses 24 of the sample's random bits.
         draws = bits & _LOW_24_BITS, (bits >> np.uint64(24)) & _LOW_24_BITS
         y, x = (
             _below(full - part + 2 * pad + 1, drawn) - pad
@@ -79,7 +79,7 @@ def random_windows(augment: Augment, bits: Bits, size: Size, whole: Size) -> Win
 
 def is_mirrored(bits: Bits) -> npt.NDArray[np.bool_]:
     """Return a boolean mask of the images to flip horizontally, given their random seeds."""
-    # The top bit: the crop uses the lower 48.
+    # Use the top bit, because the crop offsets use the lower 48.
     return (bits >> np.uint64(63)).astype(bool)
 
 
@@ -104,8 +104,8 @@ def copy_windows(images: Images | Sequence[Images], windows: Windows, out: Image
     for target, image, (top, left, flipped) in zip(out, images, places, strict=True):
         window = image[top : top + height, left : left + width]
         if flipped:
-            # Channel by channel, so that NumPy's innermost loop runs along a row: over whole
-            # pixels, backwards, it would copy three bytes at a time, which takes longer.
+            # Copy one channel at a time, so that NumPy's innermost loop runs along a row. Copying
+            # whole pixels in reverse would move only three bytes at a time, which is slower.
             for channel in range(channels):
                 target[..., channel] = window[:, ::-1, channel]
         else:

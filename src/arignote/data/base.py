@@ -48,8 +48,9 @@ class Batch(NamedTuple):
     """The inputs and targets of N samples, as passed to a model's `loss` method."""
 
     inputs: torch.Tensor
-    """(N, *sample_shape): float32 numbers, or int64 tokens where there is a `vocabulary`. If the
-    samples are dicts, it is a dict of such tensors, and `**batch` also has the `labels`."""
+    """Shape (N, *sample_shape): float32 values, or int64 tokens if the dataset has a `vocabulary`.
+    For dict samples, this is a dict of such tensors, and `**batch` also includes `labels`.
+    """
     targets: torch.Tensor
     """int64 indices into `classes`: (N,), or (N, T) where each of T tokens has a target. With
     `train.mix`, training targets are float32 class probabilities (N, classes)."""
@@ -120,9 +121,9 @@ class Dataset(ABC):
     targets are tokens too, so `classes` is the same tuple.
     """
     train_size: int
-    """Samples in the training set."""
+    """The number of samples in the training set."""
     validation_size: int
-    """Samples in the validation set."""
+    """The number of samples in the validation set."""
     mean: tuple[float, ...] = ()
     """Per-channel mean of the images, on a scale of 0 to 255, or empty if unknown."""
     deviation: tuple[float, ...] = ()
@@ -130,7 +131,7 @@ class Dataset(ABC):
     reading: Reading = Reading()
     """Details of how the data was read, for the dataset summary that every run prints."""
     open_seconds: float = 0.0
-    """How long `open_data` took. The loaders open the dataset again, and get extra time for it."""
+    """How long `open_data` took. Loader processes get extra time, since they reopen the dataset."""
 
     @classmethod
     def open(cls, spec: Spec, *, augment: str) -> Dataset:
@@ -169,7 +170,7 @@ class ArrayDataset(Dataset):
     """Base class for the built-in datasets, which load batches into NumPy arrays."""
 
     input_type: ClassVar[type[np.float32] | type[np.int64]] = np.float32
-    """float32 numbers or int64 tokens."""
+    """The dtype of the inputs: float32 for numeric values, or int64 for tokens."""
     target_shape: tuple[int, ...] = ()
     """Shape of a sample's target: () for a class, (T,) for T tokens."""
     form: ClassVar[str]
@@ -200,7 +201,7 @@ class ArrayDataset(Dataset):
         """Parse a `--data` specification whose only argument is an existing directory.
 
         Raises:
-            UserError: as `parse`.
+            UserError: `parse` rejects the specification.
             DataError: there is no such directory.
         """
         (argument,), options = cls.parse(spec)
@@ -223,7 +224,7 @@ class ArrayDataset(Dataset):
             The dataset's `sample_name`, or "" if it is unknown until the dataset is opened.
 
         Raises:
-            UserError: as `open`.
+            UserError: the options or the files are invalid.
         """
         return cls.open(spec, augment=augment).sample_name
 
@@ -274,7 +275,10 @@ def refuse_augmentation(augment: str, name: str) -> None:
 
 
 def data_of(settings: Settings) -> str:
-    """Return the run's dataset specification, with a `channels` default for user-defined models."""
+    """Return the run's dataset specification.
+
+    For user-defined models, the `channels` option defaults to `stored`.
+    """
     data = settings.run.data
     # A user-defined model may expect the axes of an array in the order in which it is stored.
     is_own = data and settings.run.model not in MODELS
@@ -291,6 +295,6 @@ def open_data(text: str, augment: str) -> Dataset:
     spec, begun = parse_data_spec(text), time.monotonic()
     dataset: Dataset = DATA.load(spec.name).open(spec, augment=augment)
     dataset.open_seconds = time.monotonic() - begun
-    # Compute the statistics of images now and not with the first batch, to find bad images early.
+    # Compute image statistics now instead of at the first batch, to detect bad images early.
     getattr(dataset, "statistics", None)
     return dataset

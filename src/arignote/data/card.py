@@ -20,11 +20,11 @@ class DataCard:
     sample_shape: tuple[int, ...]
     """Shape of a sample, without the batch axis: (C, H, W), or (T,) tokens."""
     dtype: str
-    """The inputs' dtype, as torch names it: `float32`."""
+    """The name of the inputs' torch dtype, such as `float32`."""
     vocabulary: tuple[str, ...]
     """The text of each token, or empty if the inputs are not tokens."""
     mean: tuple[float, ...]
-    """Mean of each channel, in pixel values 0..255; empty: unknown."""
+    """Per-channel mean on a scale of 0 to 255, or empty if unknown."""
     deviation: tuple[float, ...]
     pixel_levels: tuple[float, ...] = ()
     """The black and white levels of high-bit-depth images, or empty if there were none."""

@@ -33,7 +33,7 @@ class Tokens:
     """Random access to the tokens of a text file, using a block index and an LRU cache of blocks.
 
     Args:
-        is_cleaned: drop the byte order mark, and apply `cleaned`; only for characters.
+        is_cleaned: drop the byte order mark and apply `cleaned`. Ignored if `as_bytes` is set.
 
     Raises:
         DataError: the file cannot be read, or is not UTF-8.
@@ -42,7 +42,7 @@ class Tokens:
     def __init__(self, path: Path, *, as_bytes: bool, is_cleaned: bool) -> None:
         self._path, self._as_bytes, self._is_cleaned = path, as_bytes, is_cleaned
         self._offsets, self._starts = array("q", [0]), array("q", [0])
-        """Where each block begins, and where the last ends: in bytes, and in tokens."""
+        """The block boundaries, including the end of the file, as byte and token offsets."""
         self._block = lru_cache(_KEPT_BLOCKS)(self._read_block)
         try:
             with open_regular(path) as file:
@@ -77,7 +77,7 @@ class Tokens:
                 self._offsets.append(offset)
                 self._starts.append(self._starts[-1] + len(codes))
         alphabet = np.flatnonzero(is_there)
-        # The last entry stands for all characters that the file did not have at the start.
+        # The last entry catches larger code points, which appear only if the file changes later.
         self._numbers = np.full(int(alphabet.max(initial=0)) + 2, -1, np.int32)
         self._numbers[alphabet] = np.arange(len(alphabet))
         self._type = np.min_scalar_type(len(alphabet))

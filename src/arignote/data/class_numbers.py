@@ -32,8 +32,8 @@ def renumbering(
     """Map validation labels to the training set's class indices, for the labels that differ.
 
     Args:
-        count: the number of classes; a higher label marks something else, such as a mask's border.
-        find_labels: returns the labels in the validation set, for which it may read every item.
+        count: the number of classes. Higher labels are special values, such as a mask's border.
+        find_labels: returns the labels in the validation set, and may have to read every item.
 
     Raises:
         UserError: the validation set has samples of a class for which the model has no output.

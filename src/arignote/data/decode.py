@@ -23,11 +23,11 @@ from arignote.data.pixels import DEEP_MODES, Pixels
 from arignote.data.stages import stage
 
 Images: TypeAlias = npt.NDArray[np.uint8]
-"""Images, shape (N, H, W, C), or one, (H, W, C)."""
+"""A batch of images of shape (N, H, W, C), or a single image of shape (H, W, C)."""
 Size: TypeAlias = tuple[int, int]
 """Height and width, in pixels."""
 Box: TypeAlias = tuple[float, float, float, float]
-"""A part of an image in pixels: left, top, right, bottom."""
+"""A crop box in pixels: left, top, right, bottom."""
 Part: TypeAlias = Callable[[int, int], Box]
 """A function that returns the crop box for an image of the given width and height."""
 
@@ -58,7 +58,7 @@ def read_file(path: str, offset: int = 0, size: int = -1) -> bytes:
     """Read a file or a byte range, retrying transient I/O errors for up to `PATIENCE_SECONDS`.
 
     Raises:
-        DataError: it cannot be read.
+        DataError: the file cannot be read.
     """
     deadline, pause = time.monotonic() + PATIENCE_SECONDS, _FIRST_PAUSE_SECONDS
     while True:
@@ -141,7 +141,7 @@ def decode_like(
         # Pillow warns about large images and unusual files, but still decodes them.
         warnings.simplefilter("ignore")
         image = decode(content, path, (height, width), pixels=pixels)
-    # A copy, because Pillow's own memory is read-only.
+    # Copy the image, because Pillow's buffer is read-only.
     array = np.array(image if channels == 3 else Image.fromarray(image).convert("L"))
     return array.reshape(1, height, width, channels)
 
@@ -163,8 +163,8 @@ def _resized(picture: Image.Image, box: Box, size: tuple[int, int]) -> Image.Ima
 def _middle(image: tuple[int, int], size: tuple[int, int]) -> Box:
     """Return the largest center crop box with the aspect ratio of `size`. Both sizes are (W, H)."""
     width, height = image
-    # Compared as whole numbers and divided last: a rounded ratio could make the part larger than
-    # the image by its last bit, which Pillow rejects.
+    # Compare integers and divide last. With a rounded ratio, the box could exceed the image by a
+    # rounding error, which Pillow rejects.
     wide, tall = width * size[1], height * size[0]
     if wide > tall:
         width_used, height_used = tall / size[1], float(height)
@@ -184,7 +184,7 @@ def _reduce(image: Image.Image, box: Box, size: tuple[int, int]) -> Box:
     wide, tall = (box[2] - box[0]) / size[0], (box[3] - box[1]) / size[1]
     scale = next((scale for scale in _SCALES if min(wide, tall) >= scale), 1)
     if scale > 1 and image.format == "JPEG":
-        # Of all sizes that are no smaller than the one asked for, Pillow takes the smallest.
+        # Pillow picks the smallest scale that is at least as large as the requested size.
         image.draft("RGB", (image.width // scale, image.height // scale))
         box = (box[0] / scale, box[1] / scale, box[2] / scale, box[3] / scale)
     return box

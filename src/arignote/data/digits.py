@@ -20,8 +20,8 @@ _VALIDATION_EVERY = 5
 class Digits(ImageDataset):
     """The `digits` dataset: 1,437 training and 360 validation images (1, 8, 8) of digits 0 to 9.
 
-    The split does not depend on the run's seed: in the order of their classes, every fifth sample
-    is for validation.
+    The split does not depend on the run's seed. The samples are sorted by class, and every fifth
+    sample is used for validation.
     """
 
     form = "digits"

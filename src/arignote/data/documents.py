@@ -97,7 +97,7 @@ def open_text(path: Path, encoding: str) -> Iterator[IO[str]]:
     """Open a text file with the given encoding, without translating its line endings.
 
     Raises:
-        DataError: it cannot be read, or has another encoding.
+        DataError: the file cannot be read, or has a different encoding.
     """
     encoding = "utf-8-sig" if codecs.lookup(encoding).name == "utf-8" else encoding
     with open_bytes(path) as file, io.TextIOWrapper(file, encoding, newline="") as text:
@@ -119,7 +119,7 @@ def read_document(path: Path, encoding: str = "") -> str:
     """Read a whole text file, without its byte order mark.
 
     Raises:
-        DataError: it cannot be read, or its encoding is unclear.
+        DataError: the file cannot be read, or its encoding cannot be detected.
     """
     with open_text(path, encoding or find_encoding(path, "Save it as UTF-8.")) as file:
         return file.read()

@@ -37,7 +37,7 @@ _ALL_BITS = 2**64 - 1
 
 def sample_bits(indices: Indices, *, seed: int, epoch: int) -> Bits:
     """Return a 64-bit random seed for each sample index, by hashing (seed, epoch, index)."""
-    # Arrays of one element, because NumPy warns when scalars wrap around and not for arrays.
+    # Use one-element arrays, because NumPy warns about overflow in scalars but not in arrays.
     state = _finalize(np.array([seed], np.uint64) + _GOLDEN)
     state = _finalize((state ^ np.array([epoch], np.uint64)) + _GOLDEN)
     return _finalize((state ^ indices.astype(np.uint64)) + _GOLDEN)
@@ -53,15 +53,15 @@ class Draws:
         self._state = _finalize(bits ^ _key(purpose))
 
     def uniform(self, low: float, high: float) -> float:
-        """Draw a number from `low` to `high`."""
+        """Draw a float uniformly between `low` and `high`."""
         return low + (high - low) * (self._next() >> 11) * 2**-53
 
     def below(self, bound: int) -> int:
-        """Draw a number in range(bound)."""
+        """Draw an integer uniformly from `range(bound)`."""
         return self._next() * bound >> 64
 
     def shuffled(self, items: list[_Item]) -> list[_Item]:
-        """Shuffle `items` in place (Fisher and Yates), and return them."""
+        """Shuffle `items` in place with the Fisher-Yates algorithm, and return the list."""
         for last in range(len(items) - 1, 0, -1):
             other = self.below(last + 1)
             items[last], items[other] = items[other], items[last]
@@ -108,5 +108,5 @@ def seed_global_generators(bits: int) -> None:
     random.seed(bits)
     np.random.seed(bits % 2**32)
     if torch := sys.modules.get("torch"):
-        # Not torch.manual_seed, which seeds the generators of all devices too.
+        # Avoid torch.manual_seed, which would also seed the generators of all devices.
         torch.default_generator.manual_seed(bits)

@@ -56,7 +56,11 @@ class EncodedSplits:
         return str(describe(SimpleNamespace(**sizes, **facts))["message"])
 
     def find_pixels(self, reader: int, white: float = 0.0) -> Pixels:
-        """Return pixel conversion settings that rescale all high-bit-depth images alike."""
+        """Return the settings for converting the images to 8-bit RGB.
+
+        All high-bit-depth images share the same black and white levels. Unless `white` is given,
+        the levels are inferred from a sample of the training images.
+        """
         if reader == 1 or white:
             return Pixels(reader, (0.0, white) if reader > 1 else ())
         files = self.files["train"]

@@ -23,7 +23,7 @@ SPLIT_NAMES = {
     "validation": ("val", "validation", "valid", "dev", "eval", "evaluation"),
     "test": ("test", "testing"),
 }
-"""Common names for each split. A test split often has no labels, so it comes last."""
+"""Common names for each split. The test split is tried last, because it often has no labels."""
 VALIDATION_NAMES = (*SPLIT_NAMES["validation"], *SPLIT_NAMES["test"])
 FIRST_VALIDATION_NAMES = ("val", "validation", "test")
 """The validation split names that `reader=1` recognizes."""
@@ -115,7 +115,7 @@ class Folders:
         """Return the entries of a directory, sorted by name, without hidden and system files.
 
         Raises:
-            DataError: it cannot be listed.
+            DataError: the directory cannot be listed.
         """
         hidden = is_litter if self.options.reader > 1 else lambda name: name.startswith(".")
         try:
@@ -162,7 +162,7 @@ class Folders:
         """Return a mapping from class name to subdirectory for a split's directory.
 
         Raises:
-            DataError: there is none, or two have the same name.
+            DataError: there are no class directories, or two of them have the same name.
         """
         found: dict[str, Path] = {}
         for entry in self.entries(folder):
@@ -208,7 +208,9 @@ class Folders:
         return share_of(self.options.validation)
 
     def find_splits(self, folder: Path) -> dict[Split, Path]:
-        """Return each split's directory, omitting validation if it is held out from training.
+        """Return the directory of each dataset split.
+
+        If validation samples are held out from the training set, only `train` is returned.
 
         Raises:
             UserError: a directory is missing, or several directories match.
@@ -264,7 +266,7 @@ class Folders:
         """List the files and labels of both splits, sorted by class and then by name.
 
         Raises:
-            UserError: as `find_classes`, or a split or a training class has no samples.
+            UserError: `find_classes` fails, or a split or a training class has no samples.
         """
         splits, places = self.find_classes(folder), self.find_splits(folder)
         numbers = {name: number for number, name in enumerate(splits["train"].values())}
@@ -294,7 +296,7 @@ class Folders:
         return listing
 
     def _set_aside(self, files: list[str], folder: Path) -> set[str]:
-        """Select the validation files by hashing their names, so that every host picks the same."""
+        """Select validation files by hashing their names, so that all hosts pick the same files."""
 
         def digest(file: str) -> bytes:
             return hashlib.sha256(os.fsencode(self._normal(file[len(str(folder)) :]))).digest()

@@ -99,7 +99,10 @@ def _choose(path: str, found: dict[str, Found], options: HuggingFaceOptions) -> 
 
 
 def _part(path: str, splits: dict[str, Found], split: Split, text: str) -> Rows:
-    """Return the rows selected by a slice such as `train[:90%]`, rounding like `datasets`."""
+    """Return the rows that a split slice such as `train[:90%]` selects.
+
+    Percentages are rounded as in the Hugging Face `datasets` library.
+    """
     if not (match := _PART.fullmatch(text)):
         raise UserError(f"{path}: got {split}={text}, expected NAME, NAME[:90%] or NAME[100:]")
     name = match[1]

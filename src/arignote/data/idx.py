@@ -59,8 +59,8 @@ def _find(folder: Path, name: str) -> Path:
 def _read(path: Path, axes: int) -> npt.NDArray[np.uint8]:
     """Read an IDX file of unsigned bytes into an array with `axes` dimensions.
 
-    The file begins with two zero bytes, the type and the number of axes; then comes each
-    axis' length, 32 bits big-endian; then the values.
+    The file starts with two zero bytes, a type byte and the number of axes. The length of each axis
+    follows as a 32-bit big-endian integer, and then the values.
     """
     try:
         content = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()

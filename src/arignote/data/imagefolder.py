@@ -86,8 +86,8 @@ def _without_bad(paths: list[str], labels: Labels, reader: int) -> tuple[list[st
 
 
 def _is_whole(path: str, reader: int) -> bool:
-    # An error in reading is raised. If it counted as a bad image, a failing disk would give the
-    # workers different datasets.
+    # Let I/O errors propagate. If they counted as bad images, a failing disk could leave the
+    # workers with different datasets.
     content = read_file(path)
     try:
         decode(content, path, None, pixels=Pixels(reader))

@@ -34,14 +34,14 @@ if TYPE_CHECKING:
     import torch
 
 STATISTICS_IMAGES = 1000
-"""How many training images the mean and the standard deviation are computed from, at most."""
+"""The maximum number of training images used to compute the mean and standard deviation."""
 _CHUNK = 20
 """The number of images loaded at a time when computing statistics, to limit memory use."""
 _SMALL_BYTES = 2**14
 _KEPT_BYTES = 2**31
 
 decode_threads = 4
-"""How many threads decode images in this process; 1 in a loader, because others run beside it."""
+"""The number of decoding threads in this process. Loaders use 1, since they run in parallel."""
 
 
 class ArrayImages:
@@ -87,7 +87,7 @@ class ImageFiles:
         """Return the raw bytes of file `index`.
 
         Raises:
-            DataError: it cannot be read.
+            DataError: the file cannot be read.
         """
         return read_file(self._paths[index])
 
@@ -119,12 +119,13 @@ class EncodedImages:
         """Return the decoded images at `indices` as an array of shape (N, H, W, C).
 
         Raises:
-            DataError: one of them cannot be read.
+            DataError: an image cannot be read.
         """
         if self._kept is None:
             return self._decode_all(indices)
         missing = np.unique(indices[~self._is_kept[indices]])
         if len(missing):
+            # Write the pixels before setting the flag, because other loaders share this cache.
             self._kept[missing] = self._decode_all(missing)
             self._is_kept[missing] = True
         return self._kept[indices]
@@ -133,7 +134,7 @@ class EncodedImages:
         """Decode the images at `indices`, crop each to its box from `parts`, and resize it.
 
         Raises:
-            DataError: one of them cannot be read.
+            DataError: an image cannot be read.
         """
         assert size == self.shape[:2]
         return self._decode_all(indices, parts)
@@ -154,7 +155,7 @@ class EncodedImages:
             images[place] = image
 
         with ThreadPoolExecutor(decode_threads) as pool:
-            # A list, so that errors are raised.
+            # Consume the results, so that exceptions in the threads propagate.
             list(pool.map(decode_one, range(len(indices))))
         return images
 
@@ -180,8 +181,8 @@ def _shared_zeros(size: int) -> npt.NDArray[np.uint8]:
 class ImageDataset(ArrayDataset):
     """A dataset of labeled images, each of shape (C, H, W).
 
-    Inputs are normalized by the mean and the standard deviation of each channel, computed from
-    evenly spaced images of the training set: the same numbers on every worker.
+    Inputs are normalized with the per-channel mean and standard deviation. These statistics come
+    from evenly spaced training images, so they are identical on every worker.
     """
 
     pixel_levels: tuple[float, ...] = ()
@@ -199,7 +200,7 @@ class ImageDataset(ArrayDataset):
         """Create the dataset from the images and labels of each split.
 
         Args:
-            images: arrays as in `ArrayImages`, or files.
+            images: for each split, a uint8 array (see `ArrayImages`) or encoded image files.
             size: the side length of the square crop, or 0 to use the full image size.
 
         Raises:
@@ -303,8 +304,8 @@ class ImageDataset(ArrayDataset):
         """
         used = min(self.train_size, STATISTICS_IMAGES)
         chosen = np.arange(used, dtype=np.int64) * self.train_size // used
-        # How often each pixel value occurs in each channel: whole numbers, so the result does not
-        # depend on the order of the images.
+        # Build a histogram of each channel. Integer counts are exact, so the result does not depend
+        # on the order of the images.
         counts = np.zeros((self.sample_shape[0], 256), np.int64)
         for start in range(0, used, _CHUNK):
             for image in self._images["train"].whole(chosen[start : start + _CHUNK]):
@@ -313,7 +314,7 @@ class ImageDataset(ArrayDataset):
         pixels, values = counts.sum(axis=1), np.arange(256.0)
         mean = counts @ values / pixels
         deviation = np.sqrt((counts * (values - mean[:, None]) ** 2).sum(axis=1) / pixels)
-        # A channel of one color stays 0 instead of becoming NaN.
+        # Normalize a constant channel to 0 instead of NaN.
         deviation[deviation == 0] = 1.0
         return tuple(mean.tolist()), tuple(deviation.tolist())
 

@@ -44,13 +44,13 @@ class Values:
     """The raw labels of a dataset split, stored as distinct values plus an index per sample."""
 
     distinct: Sequence[str]
-    """Each value once, as text; an empty text stands for a missing one."""
+    """The distinct labels as strings. An empty string represents a missing label."""
     codes: Labels
-    """For each sample, the index of its value."""
+    """For each sample, the index of its label in `distinct`."""
     place: Callable[[int], str]
     """Returns the location of a sample, for error messages."""
     names: tuple[str, ...] = ()
-    """The names of the classes, if the file has some for its numbers."""
+    """The class names for the integer labels, if the file provides them."""
     are_strings: bool = False
     """Whether the labels are stored as strings in a format that also supports numbers."""
 
@@ -130,7 +130,7 @@ def _are_names(train: Values, words: set[str], reader: int) -> bool:
     counts = np.bincount(train.codes)
     numbered = [name_key(value) not in words for value in train.distinct]
     if words:
-        # Among many numbers, a word is a mistake, which is reported with its row.
+        # A few words among many numbers are probably mistakes, and are reported with their row.
         is_mistake = (
             words.issubset(_MISSING_NUMBER) or counts[numbered].sum() >= _MOSTLY * counts.sum()
         )
@@ -210,7 +210,7 @@ def _by_names(
     if not options.as_names:
         names = names or splits["train"].names
         splits = {split: _named(values, source) for split, values in splits.items()}
-    # Classes that a file lists stay apart, even if they differ only in case.
+    # Keep the classes that a file lists separate, even if they differ only in case.
     key: Callable[[str], str] = name_key
     if is_exact or len(set(map(name_key, names))) < len(names):
         key = str

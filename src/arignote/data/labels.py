@@ -25,7 +25,7 @@ _MOST_CLASSES = 10**6
 _INVISIBLE = dict.fromkeys(map(ord, "\u00ad\u200b\u200e\u200f\u2060\ufeff"))
 
 Labels = npt.NDArray[np.integer]
-"""Shape (N,)."""
+"""An array of class indices, shape (N,)."""
 
 
 class LabelOptions(Options):
@@ -62,7 +62,9 @@ class LocatedLabels(NamedTuple):
             )
 
     def count_classes(self, *, allow_gaps: bool) -> int:
-        """Return the largest label plus one, warning about empty classes unless `allow_gaps`.
+        """Return the number of classes, which is the largest label plus one.
+
+        Unless `allow_gaps` is set, warn if a class has no samples.
 
         Raises:
             DataError: a label is negative or far too large.
@@ -143,9 +145,9 @@ def check_labels(
     """Check that all labels are in range, and return each split's labels and the class names.
 
     Args:
-        num_classes: how many there are; if None and without `names`, it follows from the training
-            labels, where a gap gives a warning unless `allow_gaps` is set.
-        names: as `source` lists them; if empty, the classes are called "0", "1", ...
+        num_classes: the number of classes. If it is None and `names` is empty, it is inferred from
+            the training labels, with a warning about unused labels unless `allow_gaps` is set.
+        names: the class names from `source`. If empty, the classes are named "0", "1", ...
 
     Raises:
         UserError: the number of `names` is not `num_classes`.

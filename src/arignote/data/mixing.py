@@ -8,9 +8,10 @@ s (`share`) is drawn from Beta(alpha, alpha). Mixup: Zhang et al. 2017, arXiv 17
 Yun et al. 2019, arXiv 1905.04899; its box has the sides sqrt(1 - s) H and sqrt(1 - s) W, may have
 any pixel as its center, and is clipped at the borders.
 
-The papers mix a batch with a permutation of itself. Here (seed, epoch, index) chooses the partner
-among all training samples, so n workers see what one worker with n times the batch sees. Stored
-runs depend on the order of the random draws, so it must not change.
+The papers mix a batch with a permutation of itself. Arignote instead picks each sample's partner
+from the whole training set, based on (seed, epoch, index), so n workers see the same data as one
+worker with n times the batch size. Do not change the order of the random draws, because resumed
+runs depend on it.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def symmetric_beta(u: float, v: float, alpha: float) -> float:
     NumPy's generators, it gives the same numbers with every version of NumPy.
     """
     w, c = u ** (1 / alpha), math.cos(2 * math.pi * v)
-    # The divisor is positive, because no float has the cosine 0.
+    # The divisor is positive, because the cosine of a float is never exactly 0.
     return 0.5 + 0.5 * c * math.sqrt(1 - w) / math.sqrt(w + c * c * (1 - w))
 
 
@@ -45,7 +46,7 @@ def mixup_(image: Images, other: Images, share: float) -> None:
 
 
 def cutmix_(image: Images, other: Images, share: float, draws: Draws) -> float:
-    """Paste a random box of `other` into `image`, and return the unchanged area fraction."""
+    """Paste a random box from `other` into `image`; return the fraction of `image` left intact."""
     box = []
     for side in image.shape[:2]:
         length = math.floor(side * math.sqrt(1 - share))
@@ -87,5 +88,5 @@ def load_mixed(
         places = np.arange(len(indices))
         targets[:] = 0
         targets[places, dataset.labels("train", indices)] = shares
-        # The shares are added, because both images may have the same class.
+        # Add instead of assigning, because both images may have the same class.
         targets[places, dataset.labels("train", partners)] += 1 - shares

@@ -22,7 +22,7 @@ from arignote.data.sharding import Indices
 
 _SPLITS: tuple[Split, ...] = ("train", "validation")
 _SEARCHED_BYTES = 1 << 28
-"""Larger arrays are searched for NaN batch by batch, and not when they are opened."""
+"""Arrays above this size are checked for NaN batch by batch instead of when they are opened."""
 _LEAST_SIDE = 5
 """The minimum height and width for an array to be detected as channels-last images."""
 
@@ -152,7 +152,7 @@ def _check_alike(file: Path, train: npt.NDArray[Any], validation: npt.NDArray[An
             f"{file} contains {train.dtype} values of shape {train.shape}, but the inputs must be "
             f"images or numbers of shape (N, ...). {cure}"
         )
-    # Pixels as bytes in one split and as floats in the other would hardly have the same scale.
+    # Integer pixels in one split and float pixels in the other are unlikely to share a scale.
     kinds = {one.dtype.kind == "f" for one in (train, validation)}
     is_mixed = len(kinds) > 1 and (train.ndim > 2 or np.uint8 in (train.dtype, validation.dtype))
     if validation.shape[1:] != train.shape[1:] or is_mixed or validation.dtype.kind not in "biuf":

@@ -19,8 +19,8 @@ def split_files(train: str, validation: str, reader: int = 2) -> dict[Split, lis
     """Return the training and validation files that match the given patterns.
 
     Args:
-        validation: if it is empty, the last "train" in the name of the training files or of their
-            directory is replaced by val, validation or test, and their ranges by `*`.
+        validation: if empty, the pattern is derived from `train`. The last "train" in the file or
+            directory name becomes a name such as val or test, and numeric ranges become `*`.
 
     Raises:
         DataError: a file is missing, or a pattern matches none.
@@ -60,7 +60,7 @@ def find_files(pattern: str) -> list[str]:
 
 
 def _match(pattern: str) -> list[str]:
-    """Expand the numeric ranges in `pattern` and return the matching files, failing on any gap."""
+    """Return the files that match `pattern`. Every number in a range must match a file."""
     files = []
     for name in _expand(pattern):
         if not (found := find_files(name)):

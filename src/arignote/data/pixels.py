@@ -14,7 +14,7 @@ from PIL import Image
 from arignote.base.log import logger
 
 DEEP_MODES = ("I", "I;16", "I;16B", "I;16L", "I;16N", "F")
-"""Pillow's modes with more than 256 levels. It would clip their values at 255."""
+"""The Pillow modes with more than 256 levels, which Pillow's RGB conversion would clip at 255."""
 _DEPTHS = (8, 10, 12, 14, 16)
 _ORIENTATION = 0x0112
 _TURNS = {
@@ -45,7 +45,7 @@ class Pixels:
         if self.reader == 1:
             return 1
         if image.format == "TIFF":
-            image.load()  # Pillow turns these itself, and then removes the tag.
+            image.load()  # Pillow rotates TIFF images on load, and then removes the tag.
         try:
             found = image.getexif().get(_ORIENTATION)
         except (SyntaxError, ValueError, UserWarning, struct.error):
@@ -106,7 +106,7 @@ def find_levels(images: Iterable[Image.Image]) -> tuple[float, ...]:
         has_floats |= image.mode == "F"
     usual = ([1.0] if has_floats else []) + [2.0**depth - 1 for depth in _DEPTHS]
     white = next((level for level in usual if high <= level), math.inf)
-    # Floats such as 0 to 3 would keep only a few levels in the next usual range.
+    # Floats in a range such as 0 to 3 would keep only a few levels if white were set to 255.
     if low < 0 or math.isinf(white) or (has_floats and 0 < high < white / 4):
         return low, high
     return 0.0, white

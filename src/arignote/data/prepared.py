@@ -81,7 +81,10 @@ class Prepared(ImageDataset):
 
 
 def stored_reader(folder: Path) -> int:
-    """Return the dataset reader version that `folder` was prepared with, or the latest if new."""
+    """Return the version of the dataset reader that was used to prepare `folder`.
+
+    If `folder` has not been prepared yet, return the latest version.
+    """
     if not is_prepared(folder):
         return Pixels.reader
     return 2 if (read_mark(folder, _PROGRESS) or {}).get("reader") == 2 else 1
@@ -104,14 +107,14 @@ def _open_format_1(folder: Path, *, augment: str, size: int) -> ImageDataset:
     }
     size = size or (224 if index.size == 256 else 0)
     dataset = ImageDataset(images, labels, index.classes, augment=augment, size=size)
-    # These were computed from all training images, and not from a sample of them.
+    # Reuse the stored statistics, which were computed from all training images, not a subset.
     dataset.statistics = index.mean, index.deviation
     dataset.reading = Reading(str(folder), str(folder))
     return dataset
 
 
 def is_done_in_format_1(source: EncodedSplits, out: Path, size: int) -> bool:
-    """Return whether `source` is already fully prepared in `out`, in the legacy format 1.
+    """Return whether `out` already holds a complete legacy (format 1) copy of `source`.
 
     Raises:
         DataError: `out` has format 1 data that is corrupted or incomplete, or that differs from
@@ -144,15 +147,15 @@ def prepare(
     Continues where an earlier call with the same source and size was interrupted.
 
     Args:
-        workers: threads that decode.
+        workers: the number of decoding threads.
         skip_bad: skip corrupted images, instead of raising an error.
-        advance: called with the number of images that were done since the last call.
+        advance: a progress callback, which receives the number of newly processed images.
 
     Returns:
-        The names of the files that were left out.
+        The names of the files that were skipped.
 
     Raises:
-        DataError: an image is bad, or `out` cannot be written, or holds something else.
+        DataError: an image is corrupted, or `out` is not writable or contains other data.
     """
     try:
         out.mkdir(parents=True, exist_ok=True)
@@ -169,6 +172,7 @@ def prepare(
             part, labels = out / f"x_{name}.npy.part", out / f"y_{name}.npy"
             with part.open("r+b" if part.exists() else "w+b") as array:
                 _write_header(array, 0, size)
+                # Discard anything that an interrupted call wrote after its last progress update.
                 kept = state["done"] - len(state["skipped"])
                 array.truncate(array.seek(kept * size * size * 3, os.SEEK_CUR))
                 while state["done"] < len(files):
@@ -183,6 +187,7 @@ def prepare(
                     )
                 _write_header(array, len(files) - len(state["skipped"]), size)
             np.save(labels, np.delete(source.labels[split], state["skipped"]).astype(np.int32))
+            # Flush both files before the rename, because the final name marks the split as done.
             for written in (part, labels):
                 flush(written)
             part.replace(path)
@@ -226,6 +231,7 @@ def _append(
                 raise DataError(
                     f"{image}. Replace the file, or pass --skip-bad to skip unreadable images."
                 )
+    # The images must be on disk before the caller records them as done in prepare.json.
     array.flush()
     os.fsync(array.fileno())
     return skipped
@@ -262,8 +268,8 @@ def _read_record(folder: Path) -> dict[str, Any]:
     """Read prepare.json and check its format version, which defaults to 2 if it is missing.
 
     Raises:
-        DataError: it is corrupted.
-        UserError: it has a newer format.
+        DataError: the file is corrupted.
+        UserError: the file has a newer format version.
     """
     path = folder / _PROGRESS
     try:

@@ -15,7 +15,7 @@ from arignote.base.files import file_sha256, flush, read_bytes, read_text
 from arignote.data.decode import Images
 
 CHECKSUMS = "SHA256SUMS"
-"""In the format of sha256sum."""
+"""The name of the checksum file, which uses the format of `sha256sum`."""
 _FILES = ("x_train.npy", "y_train.npy", "x_val.npy", "y_val.npy", "classes.txt")
 _MARKS = {"prepare.json": "source", "index.json": "train", "progress.json": "source"}
 """The JSON files that identify a prepared directory, each with a key that it must contain."""
@@ -26,7 +26,10 @@ _OURS = re.compile(
 
 
 def read_mark(folder: Path, name: str) -> dict[str, Any] | None:
-    """Return the JSON metadata file `name`, or None if it is missing or not from `prepare`."""
+    """Read the JSON metadata file `name` from a prepared dataset directory.
+
+    Return None if the file is missing or was not written by `arignote prepare`.
+    """
     try:
         found = json.loads(read_bytes(folder / name, most_bytes=2**28))
     except (OSError, ValueError, RecursionError):
@@ -43,7 +46,7 @@ def remove_prepared(folder: Path) -> None:
     """Delete the files that `arignote prepare` wrote to `folder`.
 
     Raises:
-        DataError: the directory holds other files too; then nothing is removed.
+        DataError: the directory also contains other files. Nothing is deleted in that case.
     """
     if not folder.is_dir():
         return
@@ -73,7 +76,7 @@ def read_checksums(folder: Path) -> dict[str, str]:
     """Return the recorded SHA-256 checksum of each file in a prepared dataset.
 
     Raises:
-        DataError: none were recorded, or the record is corrupted.
+        DataError: the checksums are missing or corrupted.
     """
     index = read_mark(folder, "index.json")
     try:

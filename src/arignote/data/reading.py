@@ -21,7 +21,7 @@ class Reading:
     columns: tuple[str, ...] = ()
     """The columns of the inputs and of the labels."""
     left_out: tuple[str, ...] | None = None
-    """The files among the samples that were not read; None if the samples are not files."""
+    """The files that were found but skipped, or None if the samples are not individual files."""
     notes: tuple[str, ...] = ()
 
     def noting(self, *notes: str) -> Reading:

@@ -34,10 +34,10 @@ def open_source(
     """List the labeled images in a directory or an uncompressed tar.
 
     Args:
-        val_share: if given, about this share of the images is used for validation. Otherwise `path`
-            holds train/CLASS/* and val/CLASS/*, or ImageNet's archives.
-        class_from_name: with a share, the name of each image begins with its class and an
-            underscore; otherwise there are class directories.
+        val_share: the approximate fraction of images to hold out for validation. If None, `path`
+            must contain train/CLASS/* and val/CLASS/*, or the ImageNet archives.
+        class_from_name: with `val_share`, take each image's class from its file name, up to the
+            first underscore, instead of from its directory.
 
     Raises:
         DataError: the source is missing or corrupted, or has none of these layouts.
@@ -81,7 +81,7 @@ def open_source(
 
 
 def _images_in(archive: str | Member, reader: int, suffixes: tuple[str, ...] = ()) -> list[Member]:
-    """List the images in a tar archive, sorted by name. The last of any duplicates wins."""
+    """List the images in a tar archive, sorted by name. For duplicate names, keep the last file."""
     members = {PurePosixPath(member.name).parts: member for member in list_members(archive)}
     hidden = is_litter if reader > 1 else lambda name: name.startswith(".")
     suffixes = suffixes or image_suffixes(reader)
@@ -120,7 +120,7 @@ def _tar_of_folders(path: Path, reader: int) -> EncodedSplits:
     """List the images of a tar archive with the layout `SPLIT/CLASS/NAME`, at any depth."""
     members = _images_in(str(path), reader)
     parts = [PurePosixPath(member.name).parts[:-1] for member in members]
-    # The splits are at the first depth that has both a directory for training and another split.
+    # Find the shallowest level that has both a training directory and another split's directory.
     depths = (i for one in parts for i, name in enumerate(one[:-1]) if split_in(name) == "train")
     others = {i for one in parts for i, name in enumerate(one) if split_in(name) not in _NO_OTHER}
     depth = min(others.intersection(depths), default=0)

@@ -10,7 +10,7 @@ STAGES = ("read", "decode", "augment", "copy")
 """Reading from storage, decoding, random transforms, and copying into the batch."""
 
 seconds = dict.fromkeys(STAGES, 0.0)
-"""Spent on each stage in this process, since the last `take_seconds`."""
+"""The seconds that this process has spent in each stage since the last `take_seconds` call."""
 
 
 @contextmanager

@@ -26,8 +26,8 @@ class SyntheticOptions(Options):
 class Synthetic(ImageDataset):
     """A dataset of uniformly random images with a fixed seed (`synthetic:CxHxW,CLASSES`).
 
-    They come from a pool of at most 32 MiB, so validation repeats training images. The class of an
-    image is its place in the pool modulo the number of classes.
+    The images come from a pool of at most 32 MiB, so the validation set repeats training images. An
+    image's class is its index in the pool modulo the number of classes.
     """
 
     form = "synthetic:3x32x32,10[,train=N,validation=N]"

@@ -20,11 +20,11 @@ class Member(NamedTuple):
 
     name: str
     tar: str
-    """The path of the tar."""
+    """The path of the archive."""
     offset: int
-    """The position of its first byte in the tar."""
+    """The offset of the file's first byte in the archive."""
     size: int
-    """Its length in bytes; -1 for a link or a sparse file, whose bytes are somewhere else."""
+    """The size in bytes, or -1 for a link or a sparse file, which cannot be read as one range."""
 
     def __str__(self) -> str:
         return f"{self.tar}: {self.name}"
@@ -33,7 +33,7 @@ class Member(NamedTuple):
         """Read the file's contents from the archive.
 
         Raises:
-            DataError: it is a link, or the tar cannot be read or has become shorter.
+            DataError: the file is a link, or the archive is unreadable or has been truncated.
         """
         if self.size < 0:
             raise DataError(
@@ -53,11 +53,11 @@ def list_members(archive: str | Member, *, needs_end: bool = True) -> list[Membe
     """List the files of a tar archive, which may be nested in another archive, in stored order.
 
     Args:
-        needs_end: require the block of zeros that ends a tar. Without it, a tar that was cut
-            between two files looks complete.
+        needs_end: require the end-of-archive block of zeros. Without this check, an archive that
+            was truncated between two files looks complete.
 
     Raises:
-        DataError: it cannot be read, or is compressed, corrupted or cut short.
+        DataError: the archive is unreadable, compressed, corrupted or truncated.
     """
     path, begin = (archive, 0) if isinstance(archive, str) else (archive.tar, archive.offset)
     try:
@@ -66,7 +66,7 @@ def list_members(archive: str | Member, *, needs_end: bool = True) -> list[Membe
             file.seek(begin)
             with tarfile.open(fileobj=file, mode="r:") as tar:
                 found = [entry for entry in tar if not entry.isdir()]
-                # tarfile takes a corrupted header for the end of the archive.
+                # tarfile treats a corrupted header as the end of the archive, so check the block.
                 last = file.seek(tar.offset)
             block = file.read(tarfile.BLOCKSIZE)
     except OSError as error:

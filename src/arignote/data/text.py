@@ -47,7 +47,7 @@ class Text(ArrayDataset):
         """Open and index the text file, and compute the sizes of the two splits.
 
         Raises:
-            DataError: it cannot be read, is not UTF-8, or is too short.
+            DataError: the file cannot be read, is not UTF-8, or is too short.
         """
         tokens = Tokens(path, as_bytes=options.level == "byte", is_cleaned=options.reader > 1)
         self._tokens, self.classes, self.vocabulary = tokens, tokens.vocabulary, tokens.vocabulary
@@ -86,7 +86,7 @@ class Text(ArrayDataset):
         offset, length = self._cut, self.sample_shape[0]
         if split == "train":
             bits = sample_bits(np.zeros(1, np.int64), seed=seed, epoch=epoch)
-            # 64 bits, so the bias of a modulus is below 1e-13 for any length.
+            # With 64 random bits, the modulo bias is below 1e-13 for any allowed length.
             offset = int(bits[0] % np.uint64(length))
         windows = np.empty((len(indices), length + 1), np.int64)
         for window, index in zip(windows, indices.tolist(), strict=True):
@@ -98,7 +98,7 @@ def encode(text: str, vocabulary: Sequence[str]) -> list[int]:
     """Convert `text` to a list of token IDs.
 
     Raises:
-        UserError: it has a character that is not in the vocabulary.
+        UserError: `text` contains a character that is not in the vocabulary.
     """
     if tuple(vocabulary) == BYTES:
         return list(text.encode(errors="surrogateescape"))

@@ -34,7 +34,7 @@ _only_validates = ContextVar("only_validates", default=False)
 
 @contextmanager
 def only_for_validation() -> Iterator[None]:
-    """Within this context, `TorchData` accepts any training DataLoader, since it will not train."""
+    """Make `TorchData` accept any training DataLoader in this context, for evaluation-only use."""
     token = _only_validates.set(True)
     try:
         yield
@@ -232,13 +232,13 @@ def _labels_in(dataset: Any, count: int) -> set[int]:
     """Return the distinct integer labels in `dataset`, ignoring one-hot and multi-hot targets."""
     reader = getattr(type(dataset).__getitem__, "__module__", "")
     if reader == "torchvision.datasets.folder":
-        # This saves decoding every picture.
+        # Read the labels directly, to avoid decoding every image.
         return {int(label) for _, label in dataset.samples}
     labels: set[int] = set()
     with global_generators_restored():
         for index in range(len(dataset)):
             seed_global_generators(index)
-            # A Subset may leave a broken item out. Otherwise it is reported when its turn comes.
+            # Ignore broken items: a Subset may exclude them, and otherwise loading reports them.
             with suppress(Exception):
                 targets = as_batch(_collated([dataset[index]])).targets
                 if not targets.is_floating_point():
@@ -250,7 +250,7 @@ def _labels_in(dataset: Any, count: int) -> set[int]:
 def _added_tensors(collate: Any, items: list[Any]) -> int | None:
     """Return how many extra tensors `collate` adds to a batch, or None if it alters the data.
 
-    It may give them new names, since the model gets a `Batch` anyway. But it must not swap them.
+    `collate` may rename the tensors, since the model gets a `Batch` anyway, but must not swap them.
     """
     try:
         ours, theirs = _collated(items), collate(items)
@@ -277,7 +277,7 @@ def _are_among(ours: Any, theirs: Any) -> bool:
 
 
 def _as_numbers(tensor: torch.Tensor, *, bytes_are_numbers: bool = True) -> torch.Tensor:
-    """Cast floats to float32 and integers to int64. By default, uint8 and bool count as floats."""
+    """Cast floats to float32 and integers to int64. By default, uint8 and bool become float32."""
     is_byte = tensor.dtype in (torch.uint8, torch.bool)
     is_number = tensor.is_floating_point() or (is_byte and bytes_are_numbers)
     return tensor.to(torch.float32 if is_number else torch.int64)
@@ -304,7 +304,10 @@ def _collated_dicts(items: list[Mapping[str, Any]]) -> dict[str, torch.Tensor]:
 
 
 def _map_style(split: Split, given: Any) -> Any:
-    """Return the map-style dataset of `given`, or the subset that its DataLoader samples."""
+    """Return the map-style dataset for `given`, which is either a dataset or a DataLoader.
+
+    If the DataLoader's sampler selects only some samples, return a `Subset`.
+    """
     dataset: Any = given.dataset if isinstance(given, DataLoader) else given
     has_items = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
     if isinstance(dataset, IterableDataset) or not has_items:

@@ -61,7 +61,7 @@ def selected(split: str, loader: DataLoader[Any], size: int) -> list[int] | None
 
 
 def _warn_of_fewer(split: str, sampler: Any, size: int) -> None:
-    """Warn that the whole dataset is used although a distributed sampler selects only a part."""
+    """Warn if a distributed sampler selects only part of a dataset that will be used in full."""
     if (taken := len(sampler) * sampler.num_replicas) < _NEARLY_ALL * size - sampler.num_replicas:
         logger.warning(
             f"TorchData uses all {size:,} samples of the {split} set, although its "
@@ -81,8 +81,8 @@ def selects_others(loader: DataLoader[Any], subset: Subset[Any], epoch: int) -> 
 
 def drops_last(loader: DataLoader[Any]) -> bool:
     """Return whether `loader` drops the last incomplete batch."""
-    # Without a batch size, the sampler may give whole batches. DistributedSampler's option of this
-    # name is about the samples that the workers cannot share evenly.
+    # Without a batch size, the sampler may yield whole batches. Ignore `drop_last` on a
+    # DistributedSampler, where it refers to samples that do not divide evenly among workers.
     batches = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     makes_batches = loader.batch_sampler is not None or isinstance(batches, BatchSampler)
     return makes_batches and bool(getattr(batches, "drop_last", False))
@@ -92,7 +92,7 @@ def _undivided(sampler: Any) -> Any:
     """Unwrap batch samplers and distributed sampler wrappers, and return the underlying sampler."""
     inner = getattr(sampler, "sampler", None)
     if _divides_among_workers(sampler) and inner is None:
-        # Lightning's wrapper keeps it in a dataset of indices.
+        # Lightning's wrapper stores the original sampler in a dataset of indices.
         inner = getattr(getattr(sampler, "dataset", None), "_sampler", None)
     only_divides = type(sampler) is BatchSampler or any(
         map(_divides_among_workers, (sampler, inner))
@@ -125,7 +125,7 @@ def _fixed_subset(split: str, sampler: Any, size: int) -> list[int] | None:
         epochs = [_epoch(sampler, number, size) for number in range(_PASSES)]
     if all(np.array_equal(indices, epochs[0]) for indices in epochs):
         return list(map(int, epochs[0]))
-    # A sampler of batches may drop a few other samples in each epoch.
+    # A batch sampler may drop a few different samples in each epoch.
     seen = np.unique(np.concatenate(epochs))
     if all(len(np.unique(some)) == len(some) >= _NEARLY_ALL * len(seen) for some in epochs):
         return list(map(int, seen))

@@ -13,7 +13,7 @@
 2019, arXiv 1909.13719). The operations and their ranges are those of torchvision's RandAugment,
 with nearest-neighbor sampling and black outside the image.
 
-Stored runs depend on the order of the random draws, so it must not change.
+Do not change the order of the random draws, because resumed runs depend on it.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ _OPERATIONS: tuple[tuple[float, bool, _Change], ...] = (
 def color_jitter(picture: Image.Image, options: ColorJitterOptions, draws: Draws) -> Image.Image:
     """Randomly change the brightness, contrast, saturation and hue of a grayscale or RGB image."""
     order = draws.shuffled(list(_JITTERS))
-    # All four numbers are drawn, so that no option changes the numbers of the others.
+    # Always draw all four numbers, so that disabling one property does not affect the others.
     drawn = {name: draws.uniform(-1, 1) for name in _JITTERS}
     for name in order:
         if strength := getattr(options, name):

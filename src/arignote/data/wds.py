@@ -74,7 +74,7 @@ class WebDataset(ImageDataset):
 
 def _samples(path: str) -> Iterator[tuple[Member, int]]:
     """Yield the image and label of each sample in a shard, grouping consecutive files by key."""
-    # A writer of the library `webdataset` that was not closed leaves no end mark.
+    # The `webdataset` library omits the end-of-archive block if its writer was not closed.
     members = list_members(path, needs_end=False)
     named = [(m[1], m[2].lower(), each) for each in members if (m := _NAME.fullmatch(each.name))]
     for key, group in groupby(named, key=lambda entry: entry[0]):

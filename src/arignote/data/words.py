@@ -30,9 +30,9 @@ _IDEOGRAPHS = (
 )
 """Chinese characters and hiragana. They have no word separators, so each counts as a word."""
 _VARIANT_FORMS = re.compile("[\ufb00-\ufb06\uff00-\uffef]+")
-"""Ligatures, and letters of another width."""
+"""Matches ligatures, and full-width and half-width characters."""
 _TYPOGRAPHY = str.maketrans("\u2019\u02bc", "''", "\u00ad\u2060\ufeff")
-"""Other apostrophes, and invisible characters within words."""
+"""Normalizes typographic apostrophes, and removes invisible characters within words."""
 
 
 class WordOptions(ReaderOptions):
@@ -48,7 +48,7 @@ class WordOptions(ReaderOptions):
 
 @cache
 def _word() -> re.Pattern[str]:
-    # To Unicode, marks and joiners are word characters too, but not to Python.
+    # Unicode counts combining marks and joiners as word characters, but Python's `\w` does not.
     characters = map(chr, chain(range(0x20000), range(0xE0100, 0xE01F0)))
     marks = "".join(c for c in characters if unicodedata.category(c)[0] == "M") + "\u200c\u200d"
     letter = rf"[^\W{_IDEOGRAPHS}]"
@@ -82,8 +82,8 @@ def encode_words(
 class LabeledTexts(ArrayDataset):
     """A text classification dataset whose samples are fixed-length sequences of word IDs.
 
-    The vocabulary has the `vocabulary` most frequent words of the training texts, `NAMES` included;
-    equally frequent ones in alphabetical order.
+    The vocabulary consists of the special tokens in `NAMES` and the most frequent training words,
+    up to `vocabulary` entries in total. Ties are broken alphabetically.
     """
 
     sample_name = "texts"
@@ -105,7 +105,7 @@ class LabeledTexts(ArrayDataset):
         frequent = sorted(counts, key=lambda word: (-counts[word], word))
         self.vocabulary = (*NAMES, *frequent[: options.vocabulary - len(NAMES)])
         numbers = word_numbers(self.vocabulary)
-        # Without padding, the numbers take less memory than the texts.
+        # Store the IDs without padding, so that they take less memory than the texts.
         self._words = {split: array("H" if len(numbers) <= 2**16 else "I") for split in texts}
         self._starts = {split: array("q", [0]) for split in texts}
         for split, words in self._words.items():

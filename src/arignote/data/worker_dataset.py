@@ -19,8 +19,8 @@ class WorkerImages(ArrayDataset):
 
     Args:
         mix: how training samples are mixed; their targets are then probabilities (N, classes).
-        as_bytes: leave the images as bytes (H, W, C), for a device that normalizes them itself.
-            That is a quarter of the memory, and of what is copied to the device.
+        as_bytes: return uint8 images (H, W, C) that are normalized later on the device. Compared
+            with float32, this needs a quarter of the memory and of the transfer to the device.
     """
 
     def __init__(self, images: ImageDataset, mix: Mix | None, *, as_bytes: bool) -> None:

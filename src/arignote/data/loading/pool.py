@@ -3,9 +3,10 @@
 Each batch is split into one part per loader, so all loaders work on the batch that is needed next.
 The contents of a batch do not depend on the number of loaders.
 
-If a loader dies (killed for lack of memory, or by a broken decoder), its socket closes. The server
-then forks a new loader, which gets all unfinished orders again and writes the same samples to the
-same memory. If this happens three times in a row without a finished part, the run ends.
+If a loader dies, for example because it runs out of memory or a decoder crashes, its socket closes.
+The fork server then starts a new loader, which receives all unfinished orders (requests for a part
+of a batch) and writes the same samples to the same memory. The run fails if a loader dies three
+times in a row without finishing a part.
 """
 
 from __future__ import annotations
@@ -81,7 +82,7 @@ class ServerProcess:
 
     def __init__(self) -> None:
         self.channel, theirs = channel_pair()
-        # A forked process only has the thread that called fork.
+        # Disable thread pools, because only the thread that calls fork survives in the child.
         environment = {**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
         with theirs:
             self._process = subprocess.Popen(
@@ -97,7 +98,7 @@ class ServerProcess:
 
     def open(self, description: Message) -> None:
         """Send the dataset description to the fork server, which then opens the dataset."""
-        # If the server is gone, we notice its closed socket later. The same holds for `fork`.
+        # If the server has died, we detect its closed socket later. The same applies to `fork`.
         with suppress(OSError):
             send(self.channel, description)
 
@@ -212,7 +213,7 @@ class Pool:
         for rank, loader in enumerate(self._loaders[:parts]):
             part = worker_slice(samples, rank=rank, workers=parts)
             loader.orders.append(({**order, "part": [part.start, part.stop]}, batch))
-            # If the loader is dead, we notice the closed socket, and its successor gets the order.
+            # If the loader has died, we detect its closed socket and resend to its replacement.
             with suppress(OSError):
                 send(loader.channel, loader.orders[-1][0])
         return True
@@ -220,7 +221,7 @@ class Pool:
     def prefetch(self, split: Split, requests: Iterable[SampleRequest]) -> None:
         """Start loading the requested batches in order, until the shared memory buffers are full.
 
-        Earlier requests for the same split are dropped if they are not among them.
+        Earlier requests for the same split are dropped unless they are also in `requests`.
         """
         wanted = {request.key: request for request in islice(requests, self.max_batches)}
         for key in [key for key in self._requested if key[0] == split and key not in wanted]:
@@ -242,7 +243,7 @@ class Pool:
         no room to load it.
 
         Raises:
-            LoaderError: it was not ready in time, or a loader died repeatedly.
+            LoaderError: the batch was not ready in time, or a loader died repeatedly.
             DataError: a sample cannot be read.
             ForeignError: the user's dataset raised another exception.
         """

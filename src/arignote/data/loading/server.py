@@ -76,11 +76,11 @@ def _open(given: Message) -> Dataset:
     """Open the worker's dataset in the fork server, using the settings in the message `given`.
 
     Raises:
-        UserError: it cannot be opened, although the worker could open it.
+        UserError: the dataset cannot be opened in this process.
     """
     settings = Settings(**given["settings"])
     if given["joined"]:
-        # This process was started before its worker joined, and the user's code may ask for a rank.
+        # This process started before the worker joined the job, and user code may query the rank.
         leave_mpi_job(given["joined"])
     opened: Callable[[], Dataset]
     if given["own_data"]:
@@ -130,7 +130,7 @@ def _fork(dataset: Dataset, given: Message, server: socket.socket, files: list[i
         die_with_parent(parent=parent)
         server.close()
         channel, memory = socket.socket(fileno=files[0]), mmap.mmap(files[1], 0)
-        # Loaders already use all cores.
+        # The loaders already run in parallel, so each one decodes with a single thread.
         images.decode_threads = 1
         _load(dataset, given, channel, memory)
     finally:
@@ -169,7 +169,7 @@ def _load_part(dataset: Dataset, order: Message, indices: Any, out: Arrays, seed
         batch = dataset.validation_batch(indices)
     with stage("copy"):
         for name, tensor, array in zip(batch._fields, batch, out, strict=True):
-            # NumPy would silently broadcast or convert.
+            # Check explicitly, because NumPy would silently broadcast or cast on assignment.
             if (got := tensor.numpy()).dtype != array.dtype or got.shape != array.shape:
                 raise DataError(
                     f"a {split} batch from {type(dataset).__name__} has {name} of dtype "

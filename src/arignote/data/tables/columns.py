@@ -213,7 +213,7 @@ def _best(
 ) -> list[str]:
     """Return the columns that match the highest-priority group of candidate names in `groups`."""
     for names in groups:
-        # Of `label` and `labels`, the first wins.
+        # The first group is ordered by priority, so `label` wins over `labels`.
         for wanted in [[name] for name in names] if names is groups[0] else [names]:
             if found := [column for column in columns if column_key(column) in wanted]:
                 return found

@@ -24,7 +24,7 @@ _SEPARATORS = ",\t;|"
 _FIRST_LINES, _LONGEST_TITLE, _LONGEST_NAME = 200, 30, 40
 _NUMBER = re.compile(r"[-+]?[0-9][0-9 .,:/]*")
 _LONGEST_FIELD = 1 << 26
-"""A quote that is never closed must not take a whole file into memory."""
+"""The maximum field size, so that an unclosed quote cannot load a whole file into memory."""
 _RULE = re.compile(r"[\s\ufeff\x1a]*|\s*:?[-=_]{3,}:?\s*")
 """Matches an empty cell, or a cell of a horizontal rule such as `---`."""
 
@@ -32,9 +32,9 @@ _RULE = re.compile(r"[\s\ufeff\x1a]*|\s*:?[-=_]{3,}:?\s*")
 class _Count(NamedTuple):
     rows: int
     whole: int
-    """The rows with as many cells as the header."""
+    """The number of rows with as many cells as the header."""
     long: int
-    """The rows that span several lines."""
+    """The number of rows that span several lines."""
 
 
 @dataclass(frozen=True)
@@ -48,8 +48,9 @@ class _Layout:
     lines_before: int
     """The number of lines up to and including the header."""
     quotes: str = "strict"
-    """strict: as RFC 4180 says; escaped: with backslashes; loose: text may follow a closing quote;
-    none: quotes are text."""
+    """The quoting style: `strict` (RFC 4180), `escaped` (with backslashes), `loose` (text may
+    follow a closing quote) or `none` (quotes are ordinary characters).
+    """
 
     def rows(self) -> Iterator[tuple[int, list[str]]]:
         """Yield the starting line number and the cells of each data row.
@@ -78,7 +79,7 @@ class _Layout:
                         raise csv.Error(
                             f"the row has {len(cells)} fields, but the header has {len(header)}"
                         )
-                    # Files that were joined repeat the header.
+                    # Skip blank rows, horizontal rules, and headers repeated by concatenated files.
                     if all(map(_RULE.fullmatch, cells)) or (keys := _keys(cells)) == header:
                         continue
                     if len(cells) == 1:
@@ -113,7 +114,10 @@ def _keys(cells: list[str]) -> list[str]:
 def _find_header(
     path: Path, encoding: str, asked: Collection[str], names: Sequence[str]
 ) -> _Layout:
-    """Detect the delimiter and header row of a CSV file. `names` replaces a missing header."""
+    """Detect the delimiter and header row of a CSV file.
+
+    If the column `names` are given, the file is assumed to have no header row.
+    """
     with open_text(path, encoding) as file:
         lines = list(islice(iter(lambda: file.readline(_LONGEST_FIELD), ""), _FIRST_LINES))
     stated = re.fullmatch(r'"?sep=(.)"?[\r\n]+', lines[0], re.IGNORECASE) if lines else None
@@ -140,7 +144,7 @@ def _find_header(
                 len(row) == len(header) + 1 and row[0].isdecimal() and row[-1] for row in below
             )
             if header[0] and sum(map(bool, longer)) > len(below) / 2:
-                header.insert(0, "")  # R gives the column of row numbers no name.
+                header.insert(0, "")  # R writes no header for its column of row numbers.
             if score := _score(header, above, below, wanted):
                 found.append(((*score, -place), layout(tuple(header), end)))
     if not found:
@@ -158,7 +162,7 @@ def _score(
     """Score how likely a row is to be the header. Return () if it looks like a title or data.
 
     Args:
-        above: the number of equally wide rows above it.
+        above: the number of earlier rows that have the same number of cells.
     """
     keys = list(map(column_key, header))
     lowered = ([cell.strip().casefold() for cell in row] for row in below)
@@ -203,7 +207,7 @@ class DelimitedTable(FileTable):
         header: the names of all columns, if the files have no header.
 
     Raises:
-        DataError: a file cannot be read, has no header, or has a row that does not fit it.
+        DataError: a file cannot be read, has no header, or has a row that does not match it.
     """
 
     has_types = False

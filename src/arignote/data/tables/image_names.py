@@ -15,7 +15,11 @@ from arignote.data.tables.rows import Rows
 
 
 def folders_with(folder: Path, name: str) -> list[Path]:
-    """Find the directories that contain the image `name`: `folder`, else its children or parent."""
+    """Return the directories that contain the image file `name`.
+
+    `folder` is checked first. If the image is not there, its subdirectories and its parent are
+    searched.
+    """
     if _find_image(folder, name):
         return [folder]
     inner = sorted(path for path in folder.iterdir() if path.is_dir() and not is_litter(path.name))
@@ -26,7 +30,7 @@ def named_images(rows: Rows, column: str) -> ImageFiles:
     """Resolve the file names in a table column to image files on disk.
 
     Raises:
-        DataError: a file is missing, or several directories have it.
+        DataError: a file is missing, or exists in several directories.
     """
     names = ["" if value is None else str(value).strip() for value in rows.values(column)]
     folder, *others = folders_with(rows.table.folder, names[0]) or [rows.table.folder]

@@ -19,7 +19,7 @@ SUFFIXES = (".jsonl", ".ndjson", ".json")
 _KINDS: dict[type, Kind] = {str: "text", int: "integer", float: "value", bool: "value"}
 _LONGEST_LINE = 1 << 26
 _LARGEST_DOCUMENT = 1 << 30
-"""A document is parsed as a whole, which takes several times its size in memory."""
+"""The size limit for a JSON document, since parsing takes several times its size in memory."""
 
 
 class JsonTable(FileTable):
@@ -37,7 +37,7 @@ class JsonTable(FileTable):
             if found == WESTERN and not encoding
         )
         self._names: dict[str, str] = {}
-        """The name of the column, for each spelling of a key."""
+        """Maps each spelling of a JSON key to its column name."""
         self.folder, self.kinds, self._length = paths[0].parent, {}, 0
         for _, _, row in self.records():
             self._length += 1
@@ -66,7 +66,7 @@ class JsonTable(FileTable):
                 yield from self._flat(value, f"{prefix}{key}.")
                 continue
             if prefix + key not in self._names:
-                # A key that this row has in several spellings stands for several columns.
+                # If one row has several spellings of a key, treat them as separate columns.
                 others = (n for n in self._names.values() if n.removeprefix(prefix) not in row)
                 same = (name for name in others if column_key(name) == column_key(prefix + key))
                 self._names[prefix + key] = next(same, prefix + key)
@@ -113,7 +113,7 @@ def _is_one_line(path: Path, encoding: str) -> bool:
 
 
 def _documents(path: Path, encoding: str) -> Iterator[tuple[int, Any]]:
-    """Parse a whole file of JSON values that may span multiple lines, and yield (0, row) pairs."""
+    """Parse a JSON file that is not in JSON Lines format, and yield its rows with line number 0."""
     if path.stat().st_size > _LARGEST_DOCUMENT:
         raise _too_large(path)
     with open_text(path, encoding) as file:

@@ -1,6 +1,6 @@
 """Read Parquet, Arrow and other table formats through the Hugging Face `datasets` library.
 
-The library maps tables into memory, so that any row can be read at any time.
+The library memory-maps its tables, which allows random access to the rows.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ def check_library(name: str) -> None:
 @contextmanager
 def library(path: object) -> Iterator[Any]:
     """Yield the `datasets` module, and convert exceptions raised in the block to `DataError`."""
-    # Local files are all we read; without this the library asks its servers first.
+    # We only read local files. Without this, the library would contact the Hub first.
     os.environ.setdefault("HF_HUB_OFFLINE", "1")
     import datasets
 
     datasets.disable_progress_bars()
-    # It would log a corrupted file before it raises the error, and we report that in one line.
+    # Silence the library's log message about a corrupted file, since we report the error ourselves.
     datasets.logging.set_verbosity(datasets.logging.CRITICAL)
     try:
         yield datasets
     except UserError:
         raise
     except Exception as error:
-        # The library raises errors of many kinds, with the cause in the first of them.
+        # The library wraps errors in many different types, so report the root cause.
         while error.__cause__ is not None:
             error = error.__cause__  # type: ignore[assignment]
         reason = str(error).partition("\n")[0]
@@ -56,7 +56,7 @@ def library(path: object) -> Iterator[Any]:
 
 def load_splits(path: Path) -> dict[str, Table]:
     """Load the dataset at `path` with the `datasets` library, and return its splits by name."""
-    whole = path.resolve()  # The library takes "." for the name of a data set.
+    whole = path.resolve()  # The library would interpret "." as a dataset name.
     with library(path) as datasets:
         if path.is_file():
             splits = datasets.load_dataset(str(whole.parent), data_files=glob.escape(whole.name))

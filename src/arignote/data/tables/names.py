@@ -18,7 +18,7 @@ LABELS = (
     _LABELS[0],
     (*(n + e for n in _LABELS[1] for e in _ENDINGS), *("label" + e for e in _ENDINGS[1:])),
 )
-"""A name of the first group wins over those of the second."""
+"""Candidate names for the label column, in two groups. The first group has priority."""
 TEXTS = (
     ("text", "texts"),
     (

@@ -12,7 +12,7 @@ from typing import Any, Literal, TypeAlias
 from arignote.data.images import ImageFiles
 
 Kind: TypeAlias = Literal["image", "text", "integer", "value", "other"]
-"""What a column holds. `text` is any string, and `value` is a float or a boolean."""
+"""The type of a column's values. `text` is any string, and `value` is a float or a boolean."""
 
 
 class Table(ABC):
@@ -25,7 +25,7 @@ class Table(ABC):
     """Messages for the user about guesses made while reading the table."""
     left_out: tuple[str, ...] | None = None
     has_types = True
-    """Whether the files tell numbers from strings."""
+    """Whether the file format distinguishes numbers from strings."""
 
     @abstractmethod
     def __len__(self) -> int: ...

@@ -32,14 +32,14 @@ class Found(NamedTuple):
     source: str
     open: Callable[[], Table]
     files: tuple[str, ...] = ()
-    """The files of a table."""
+    """The files that make up the split's table."""
 
 
 def find_splits(path: Path, options: ColumnOptions) -> dict[str, Found]:
     """Return the dataset splits found in the file or directory `path`, keyed by split name.
 
     Raises:
-        UserError: it cannot be read.
+        UserError: `path` cannot be read.
     """
     if options.reader == 1 or _is_described(path):
         return _by_library(path)
@@ -64,7 +64,7 @@ def find_splits(path: Path, options: ColumnOptions) -> dict[str, Found]:
     if set(suffixes.values()).isdisjoint(_FOR_THE_LIBRARY):
         kinds = [([f for f in suffixes if suffixes[f] in ends], readers[ends]) for ends in readers]
         groups = [(_by_split(path, tables), read) for tables, read in kinds if tables]
-        # Files that name their splits win over others, such as a list of the classes.
+        # Prefer a format whose files form several splits over others, such as a list of classes.
         if groups:
             splits, read = max(groups, key=lambda group: len(group[0]) > 1)
             names = {name: tuple(map(str, paths)) for name, paths in splits.items()}
@@ -112,7 +112,7 @@ def _by_split(path: Path, files: Sequence[Path]) -> dict[str, list[Path]]:
         )
         split = stem if split_in(stem) else next(filter(split_in, folders), stem)
         others = groups.setdefault(split, [])
-        # A file further down, or one that is only compressed, is a copy.
+        # Do not merge in likely duplicates: a more deeply nested file, or a compressed copy.
         if split == stem and others and len(file.parts) > len(others[0].parts):
             groups.setdefault(str(file.relative_to(path)), []).append(file)
         elif file.with_suffix("") not in others:
