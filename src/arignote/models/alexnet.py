@@ -56,7 +56,7 @@ class AlexNet(Model):
         "optimizer.bias_rate_factor": 2.0,
         "schedule.name": "step",
         "schedule.milestones": [20, 40, 60],
-        # Theano-MPI: n workers of batch 128 reach n times the rate in 5 epochs.
+        # As in Theano-MPI, n workers with batch size 128 warm up to n times the rate in 5 epochs.
         "schedule.scaling": "linear",
         "schedule.reference_batch_size": 128,
         "schedule.warmup": "geometric",

@@ -96,8 +96,9 @@ class Model:
 
     defaults: ClassVar[Mapping[str, object]] = {}
     best_by: ClassVar[str] = "error"
-    """The validation metric that marks the best checkpoint: `error`, `accuracy`, `loss` or one of
-    `metrics`."""
+    """The validation metric that selects the best checkpoint: `error`, `accuracy`, `loss` or a name
+    that `metrics` returns.
+    """
     higher_is_better: ClassVar[bool | None] = None
     """Whether a higher `best_by` value is better. If None, this is inferred for common names such
     as `f1` or `mae`, and lower is better for all other names.
@@ -179,7 +180,7 @@ class Model:
             batch: the whole validation set.
 
         Returns:
-            Numbers, or metrics of torchmetrics, which accumulate over a set of any size.
+            A dict of numbers or torchmetrics metrics. The latter accumulate over a set of any size.
         """
         return {}
 

@@ -1,6 +1,6 @@
 """Small networks for 32x32 color images.
 
-They have no batch norm, so n workers give the same result as one.
+These networks have no batch norm, so n workers give the same result as a single worker.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Cifar10CNN(Model):
     def build(self) -> nn.Module:
         """Build three convolution and pooling stages (32, 64, 128 channels) and two dense layers.
 
-        ReLU comes after the pool, which gives the same result with a quarter of the work.
+        ReLU is applied after pooling, which gives the same result with a quarter of the work.
 
         Raises:
             UserError: the samples are not images of at least 8 x 8.
@@ -62,8 +62,8 @@ class Cifar10CNN(Model):
 class Cifar10Toy(Model):
     """Theano-MPI's small example CNN for CIFAR-10, with 351,946 parameters.
 
-    It uses the central seven eighths of an image (28 of 32 pixels). Theano-MPI crops randomly; here
-    `train.augment` does that.
+    The model uses the central seven eighths of an image (28 of 32 pixels). Theano-MPI's model crops
+    randomly, whereas Arignote leaves random crops to `train.augment`.
     """
 
     defaults = {

@@ -59,7 +59,7 @@ class DigitsCNN(Model):
         "schedule.name": "cosine",
         "schedule.scaling": "linear",
         "schedule.reference_batch_size": 64,
-        # At more than twice the rate, a worker that takes local steps may diverge.
+        # With more than twice the learning rate, a worker that takes local steps may diverge.
         "schedule.max_scaling": 2,
     }
 

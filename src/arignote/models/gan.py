@@ -19,8 +19,8 @@ The networks follow DCGAN (Radford et al., arXiv 1511.06434), with Theano-MPI's 
 normalizes each sample separately, so its output does not depend on the rest of the batch.
 
 GANs have two optimizers, so they implement Theano-MPI's model contract (`Trainable`) instead of
-`Model`. Each worker draws its own noise, and keeps the moments of its optimizers when the rule
-exchanges weights, because the scale of the gradients is similar on all workers.
+`Model`. Each worker draws its own noise. It also keeps its optimizer state when the rule (the
+synchronization strategy) exchanges weights, because gradients have a similar scale on all workers.
 """
 
 from __future__ import annotations
@@ -43,17 +43,17 @@ from arignote.data.sharding import Indices, epoch_order, never_empty_batches
 from arignote.recorder.phases import Recorder
 
 ROWS, COLUMNS, GAP, CELL = 8, 16, 6, 48
-"""Layout of the image of samples: rows, columns, gap in pixels, minimum size of a sample."""
+"""The sample grid's rows and columns, and its gap and target cell size in pixels."""
 _MAX_VALIDATION = 1000
 _INITIAL, _TRAIN, _VALIDATION, _SHEET = range(4)
-"""Separate streams of random numbers."""
+"""IDs of the independent random number streams."""
 
 
 class GANData:
     """This worker's shard of an image dataset for GAN training, with pixels scaled to [-1, 1].
 
     Raises:
-        UserError: the data has no images, or fewer than there are workers.
+        UserError: the dataset does not contain images, or has fewer samples than workers.
     """
 
     n_batch_val = 1
@@ -98,16 +98,16 @@ class GANData:
 class LSGAN:
     """A least-squares GAN, with 13,378,370 parameters for 1 x 28 x 28 images.
 
-    With the rule swap, workers exchange only their critics. All other rules exchange both networks
-    and the generator's batch-norm statistics.
+    With the `swap` rule, workers exchange only their critics. All other rules exchange both
+    networks and the generator's batch norm statistics.
 
     Each worker validates its own generator: `loss` is the critic's loss, `error` measures how well
     generated images can be distinguished from real ones (see `distinguishability`), and accuracy
     is 1 - error.
 
     Only the settings `run.data`, `run.rule`, `run.seed`, `train.batch_size` and `train.epochs` have
-    an effect. Override the class attributes in a subclass to change anything else. Adam's settings
-    are the paper's for handwritten characters.
+    an effect. To change anything else, override the class attributes in a subclass. The Adam
+    hyperparameters are those that the paper uses for handwritten characters.
     """
 
     defaults = {
@@ -140,8 +140,8 @@ class LSGAN:
         self.samples, self.device = 0, torch.device(config.get("device", "cpu"))
         self.data = GANData(config)
         self.generator, self.critic = self.networks(self.data.dataset.sample_shape)
-        # torch's global generator has the same seed on all workers at this point, so we use another
-        # one to get different networks.
+        # torch's global generator has the same seed on all workers at this point, so use a per-rank
+        # generator to initialize each worker's networks differently.
         random = self._random(_INITIAL)
         for network in (self.generator, self.critic):
             self.initialize(network, random)
@@ -312,9 +312,9 @@ class LSGAN:
         self._critic_updates = int(state["critic_updates"])
 
     def save(self, path: str) -> None:
-        """Write `generator.safetensors`, and `samples.png` with 8 x 16 generated images.
+        """Save the generator's weights and an 8 x 16 grid of generated images in `path`.
 
-        The images always come from the same noise.
+        The files are `generator.safetensors` and `samples.png`. The images use fixed noise.
         """
         contact_sheet(self.generate(ROWS * COLUMNS, _SHEET).cpu()).save(Path(path) / "samples.png")
         save_file(self.generator.state_dict(), Path(path) / "generator.safetensors")
@@ -429,5 +429,5 @@ class WGAN(LSGAN):
         return (real <= fake.flatten()).float().mean()
 
     def optimizer(self, network: nn.Module) -> torch.optim.Optimizer:
-        """Create an RMSprop optimizer without momentum, which the WGAN paper found unstable."""
+        """Create an RMSprop optimizer. The WGAN paper found training with momentum unstable."""
         return torch.optim.RMSprop(network.parameters(), lr=self.learning_rate)

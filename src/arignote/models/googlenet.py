@@ -3,8 +3,8 @@
     training loss = main + 0.3 (head after 4a + head after 4d)
     validation loss = main
 
-The paper does not describe the initial weights, so they are from Theano-MPI's googlenet.py. Pools
-have a padding of one pixel, which gives the same sizes as Caffe's rounding up.
+The paper does not describe the initialization, so it follows Theano-MPI's googlenet.py. Pooling
+layers use a padding of one pixel, which gives the same output sizes as Caffe's ceil mode.
 """
 
 from __future__ import annotations
@@ -78,8 +78,8 @@ class GoogLeNet(Model):
 class GoogLeNetModule(nn.Module):
     """The GoogLeNet network, which maps images (N, channels, H, W) to logits (N, classes).
 
-    In training, `auxiliary` contains the scores of the two heads for the last batch. `sides` are
-    the height and width after 4a.
+    In training mode, `auxiliary` holds the logits of the two auxiliary heads for the last batch.
+    `sides` is the height and width of the feature map after Inception block 4a.
     """
 
     def __init__(self, channels: int, classes: int, sides: tuple[int, int]) -> None:

@@ -42,7 +42,7 @@ class LanguageModel(Model):
         """Open the dataset, and check that it is suitable for language modeling.
 
         Raises:
-            UserError: the dataset is not a text for language models.
+            UserError: the dataset is not a plain text dataset.
         """
         dataset = super().data()
         if not dataset.vocabulary or dataset.vocabulary != dataset.classes:
@@ -67,8 +67,8 @@ class LanguageModel(Model):
     ) -> torch.Tensor:
         """Generate `count` tokens that continue `prompt` (1, T), and return them as (1, count).
 
-        Tokens are drawn from softmax(scores / temperature); 0 selects the best one. The context is
-        limited to the length of a training sample.
+        Tokens are sampled from softmax(logits / temperature), and a temperature of 0 means greedy
+        decoding. The context is limited to the length of a training sample.
         """
         self.module.eval()
         context = self.dataset.sample_shape[0]

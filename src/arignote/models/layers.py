@@ -39,7 +39,10 @@ def image_shape(dataset: Dataset, least: int = 1) -> tuple[int, int, int]:
 
 
 def side_after(side: int, *windows: tuple[int, int, int]) -> int:
-    """Return an image's side length after layers with the given (kernel, stride, padding)."""
+    """Return an image's side length after a series of convolution or pooling layers.
+
+    Each layer is given as a (kernel, stride, padding) tuple.
+    """
     for kernel, stride, padding in windows:
         side = (side + 2 * padding - kernel) // stride + 1
     return side
@@ -51,7 +54,8 @@ class _LocalResponseNorm(nn.LocalResponseNorm):
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         if input.is_cpu:
             return super().forward(input)
-        # Torch sums over the channels of images with AvgPool3d, and of sequences with AvgPool2d.
+        # torch uses AvgPool3d for image inputs, whose GPU backward pass is nondeterministic, but
+        # AvgPool2d for sequences. Flatten the images so that they count as sequences.
         return super().forward(input.flatten(2)).reshape(input.shape)
 
 

@@ -38,14 +38,18 @@ def output_weights(module: nn.Module, loss: torch.Tensor) -> list[str]:
             last[node] = matrices
         else:
             waiting += operands
-    # A penalty may look at the outputs of a hidden layer, which also feed a later one.
+    # A regularizer may connect a hidden layer directly to the loss. Exclude such layers, which also
+    # feed a later layer.
     hidden = nodes_below(operand for node in last for operand, _ in node.next_functions)
     found = {id(matrix) for node in last.keys() - hidden for matrix in last[node]}
     return sorted(name for name, parameter in module.named_parameters() if id(parameter) in found)
 
 
 def _matrices_in(operand: Any) -> list[torch.Tensor]:
-    """Return the weight matrices behind an autograd node, or [] if the node is a layer's output."""
+    """Return the weight matrices that an autograd node depends on.
+
+    If the node is itself the output of a layer, return an empty list.
+    """
     nodes = nodes_below([operand])
     if any(_PRODUCT.match(node.name()) or node.name().startswith("Embedding") for node in nodes):
         return []
@@ -53,7 +57,10 @@ def _matrices_in(operand: Any) -> list[torch.Tensor]:
 
 
 def output_weights_by_width(module: nn.Module, classes: int) -> list[str]:
-    """Return the weight names of linear layers with `classes` outputs (the heuristic of 0.2.0)."""
+    """Return the weight names of the linear layers that have `classes` outputs.
+
+    Arignote 0.2.0 used this heuristic to find a model's output layers.
+    """
     layers = (layer for layer in module.modules() if isinstance(layer, nn.Linear))
     wide = {
         id(p) for m in layers if m.out_features == classes for p in m.parameters() if p.ndim > 1
@@ -62,7 +69,7 @@ def output_weights_by_width(module: nn.Module, classes: int) -> list[str]:
 
 
 def hidden_matrices(module: nn.Module, outputs: Collection[str]) -> set[int]:
-    """Return the ids of the 2D weights that Muon updates: all but embeddings and `outputs`."""
+    """Return the ids of the 2D weights for Muon, excluding embeddings and the `outputs` weights."""
     tables = (m for m in module.modules() if isinstance(m, nn.Embedding | nn.EmbeddingBag))
     embedded = {id(parameter) for table in tables for parameter in table.parameters()}
     inner = (parameter for name, parameter in module.named_parameters() if name not in outputs)
@@ -70,10 +77,11 @@ def hidden_matrices(module: nn.Module, outputs: Collection[str]) -> set[int]:
 
 
 class MuonWithAdamW(torch.optim.Optimizer):
-    """Updates the parameters of `groups` with Muon if their ids are in `hidden`, else with AdamW.
+    """An optimizer that uses Muon for parameters whose id is in `hidden`, and AdamW for others.
 
     Raises:
-        UserError: this torch has no Muon; or, in `step`, the model has no hidden matrix.
+        UserError: this version of torch has no Muon. `step` also raises it if the model has no
+            hidden weight matrices.
     """
 
     def __init__(
@@ -111,7 +119,7 @@ class MuonWithAdamW(torch.optim.Optimizer):
             )
         loss, groups = closure() if closure else None, iter(self.param_groups)
         for one in self._parts:
-            # Loading a state replaces both of these.
+            # `load_state_dict` replaces `param_groups` and `state`, so pass them on in every step.
             one.param_groups, one.state = [next(groups) for _ in one.param_groups], self.state
             one.step()
         return loss

@@ -25,8 +25,8 @@ def parameter_groups(
 ) -> list[dict[str, Any]]:
     """Split `params` into optimizer parameter groups by weight decay and learning rate.
 
-    Without `decay_all`, biases and all parameters of normalization layers have no weight decay. The
-    learning rate of biases, including beta of normalizations, is multiplied by `bias_rate_factor`.
+    Unless `decay_all` is set, biases and normalization parameters get no weight decay. The learning
+    rate of biases, including those of normalization layers, is multiplied by `bias_rate_factor`.
     """
     biases: set[int] = set()
     plain: set[int] = set()
@@ -60,7 +60,7 @@ def build_optimizer(
     """Create the optimizer for `params`, as configured in the `[optimizer]` settings.
 
     Args:
-        outputs: the names of the weights of the output layers, which muon leaves to AdamW.
+        outputs: the names of the output layers' weights, which `muon` updates with AdamW.
     """
     groups = parameter_groups(module, params, settings)
     rate = settings.learning_rate

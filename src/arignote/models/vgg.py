@@ -1,7 +1,7 @@
 """The VGG networks (Simonyan and Zisserman, arXiv 1409.1556), with torchvision's layer names.
 
 For images larger than 224 x 224, the output of the convolutions is pooled to 7 x 7. For smaller
-ones, the first dense layer is smaller.
+images, the first dense layer has fewer inputs.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class VGG16(Model):
         *((64, 2), (128, 2), (256, 3)),
         *((512, 3), (512, 3)),
     )
-    """(channels, convolutions) between the pools."""
+    """The (channels, number of convolutions) of each stage. Each stage ends with max pooling."""
     dense = 4096
     """Units of the two hidden dense layers."""
 
@@ -78,7 +78,7 @@ class VGG16(Model):
 class VGG11(VGG16):
     """VGG-11 (configuration A), with 132,863,336 parameters for 1000 classes at 224 x 224.
 
-    The paper uses it to initialize deeper configurations. Its settings are those of VGG16.
+    The paper uses it to initialize deeper configurations. It has the same defaults as `VGG16`.
     """
 
     stages = ((64, 1), (128, 1), (256, 2), (512, 2), (512, 2))
