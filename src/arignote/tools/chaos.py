@@ -43,14 +43,14 @@ def chaos(
     """Train with and without injected faults, and return whether the results match.
 
     Each step and sample must be counted once, and the final weights must match the fault-free run.
-    Only the weights of asynchronous rules may differ, because they do so in any two runs.
+    Weights are not compared for asynchronous rules, which are not deterministic.
 
     Args:
         runs: the number of runs with faults, with consecutive seeds that start at `seed`.
         kinds: the kinds of faults to inject. If it is empty, the default kinds are used.
 
     Raises:
-        UserError: a mistake in the arguments.
+        UserError: the arguments are invalid.
         ArignoteError: the fault-free run failed, or no fault happened.
     """
     total = _Total()
@@ -111,7 +111,7 @@ def chaos(
             total.finished += 1
             sizes = [event["workers"] for event in events if event["event"] == "begin"]
             total.resizes += sum(before != after for before, after in pairwise(sizes))
-            # A script records a step only once a second.
+            # Skip this check for scripts, which record at most one step per second.
             wrong = "" if is_script else miscount(events, disturbed.worker_steps[0], samples)
             if wrong:
                 sys.stdout.write(f"the run failed: {wrong}\n")
@@ -173,11 +173,12 @@ def make_plan(
     plan: list[Fault] = []
     for _ in range(faults):
         kind, rank = rng.choice(kinds), rng.randrange(reference.workers)
-        # An exception at the start ends the run, and one inside a call would be in another thread.
+        # An exception during a restart ends the run, and one inside a call would be raised in
+        # another thread, so avoid both.
         point = rng.choice([p for p in points if p != "restart" or kind != "error"])
         moment = rng.choice([m for m in MOMENTS if m != "inside" or kind != "error"])
-        # Most points are reached again in the last fifth of a run. Of the copies, only the first is
-        # certain.
+        # Leave out the last fifth of the run, so that the injection point is reached again. Only
+        # the first in-memory copy is certain to be made.
         last = {"restart": 0, "copy": 1}.get(point, max(1, reference.steps * 4 // 5))
         step, ranks = rng.randint(min(1, last), last), [rank]
         if kind == TWO:
@@ -210,7 +211,7 @@ def miscount(events: Sequence[dict[str, Any]], steps: int, samples: Sequence[int
 
     Args:
         steps: the number of worker 0's steps, from the summary.
-        samples: the samples of all workers by epoch in the fault-free run.
+        samples: the total number of samples in each epoch of the fault-free run.
     """
     own_steps, own_samples = counted(events)
     if own_steps != list(range(1, steps + 1)):
@@ -235,7 +236,7 @@ def _show(
     for event in events:
         if event["event"] in ("restart", "resize"):
             before = [time for time in times.values() if time < event["time"]]
-            # Without a fault before it, something else has ended a worker.
+            # If no fault precedes this event, a worker has exited for another reason.
             since = max(before, default=event["time"])
             lines.append((event["time"], f"  {event.get('reason') or 'resized'}"))
         elif event["event"] == "begin":

@@ -25,7 +25,7 @@ from arignote.tools.views.report import write_report
 
 DDP, _DDP_RULE = "ddp", "arignote.bench.ddp:DDP"
 _NEVER_SECONDS = 1e8
-"""A search adds this cost to runs that miss the target, so they rank last, ordered by metric."""
+"""The cost added in tuning for runs that miss the target, so they rank last, ordered by metric."""
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ class Cell:
         return f"{self.rule}, {self.exchange}, n = {self.workers}"
 
     def arguments(self, rate: str) -> list[str]:
-        """Return the arguments for `arignote train`. An empty `rate` keeps the model's rate."""
+        """Return the `arignote train` arguments. An empty `rate` keeps the model's default."""
         rule = _DDP_RULE if self.rule == DDP else self.rule
         chosen = ["--rule", rule, "--exchange", self.exchange, "-n", str(self.workers)]
         return [*chosen, "--lr", rate] if rate else chosen
@@ -78,13 +78,15 @@ def compare(
 
     Args:
         arguments: the arguments of `arignote train` that all runs share.
-        rates: the learning rates, or [""] for the model's. The table shows each cell's best.
-        trials: the number of trials to search each cell's learning rate and period; 0 for none.
-        target: an accuracy, or a loss if the model has no accuracy.
+        rates: the learning rates to try, or [""] for the model's default. The table shows the best
+            rate for each configuration.
+        trials: the number of trials for tuning each configuration's learning rate and
+            synchronization period, or 0 to skip tuning.
+        target: the accuracy to reach, or the loss if the model has no accuracy.
         check: returns the settings for a run's arguments, or raises a UserError if they are bad.
 
     Raises:
-        UserError: no cell is possible, or `out` has runs with other settings.
+        UserError: no configuration is valid, or `out` has runs with different settings.
         ArignoteError: no run finished.
     """
     cells = [
@@ -113,7 +115,7 @@ def compare(
         if trials:
             cells = [cell for cell in cells if cell not in reasons]
             chosen = [runs.tune(c, [settings[c, rate] for rate in rates], trials) for c in cells]
-        # Seeds are the outer loop, so that an interrupted comparison has a run of every cell.
+        # Loop over seeds first, so that an interrupted comparison covers every configuration.
         for seed, (cell, rate) in product(range(seeds), dict.fromkeys(chosen)):
             if result := runs.result(cell, rate, seed):
                 results.setdefault((cell, rate), []).append(result)
@@ -189,7 +191,7 @@ def _check(
     """Validate each configuration, and return the valid settings and the reasons for any skips.
 
     Raises:
-        UserError: no cell is possible.
+        UserError: no configuration is valid.
     """
     settings: dict[tuple[Cell, str], Settings] = {}
     reasons: dict[Cell, str] = {}
@@ -226,7 +228,7 @@ def _refuse_others(folder: Path, settings: Settings) -> None:
     saved, wanted = read_config(folder), settings.model_dump(exclude_none=True)
     for section, keys in wanted.items():
         for key, value in keys.items():
-            # The directory's name has the seed and the number of workers; hosts may change.
+            # The directory name already encodes the seed and worker count, and hosts may change.
             if section != "launch" and key != "seed" and saved.get(section, {}).get(key) != value:
                 raise UserError(
                     f"{folder} already contains a run with a different value of {section}.{key}. "
@@ -240,7 +242,10 @@ def _metric(summary: Summary) -> tuple[str, int]:
 
 
 def _reached(folder: Path, summary: Summary, target: float) -> tuple[int, float, float] | None:
-    """Return the steps, seconds and MB that a run needed to reach `target`, or None."""
+    """Return the steps, seconds and MB sent until a run reached the `target` accuracy or loss.
+
+    Return None if the run never reached the target.
+    """
     (history,), (name, sign) = read_histories([folder]), _metric(summary)
     for event in history.validations:
         if event.get(name) is not None and sign * event[name] >= sign * target:
@@ -280,7 +285,7 @@ def _print_table(
         cell: median(result.summary.images_per_second for result in best)
         for cell, (_, best) in chosen.items()
     }
-    # Its runs may have failed, and a model that loads its own data may not count its samples.
+    # The baseline may have failed, and a model that loads its own data may not count samples.
     one_machine = 0.0 if baseline is None else speeds.get(baseline, 0.0)
     rows = [["rule", "exchange", "n", name, "samples/s"]]
     if one_machine:

@@ -11,7 +11,7 @@ from arignote.config.rule_spec import RuleSpec
 from arignote.config.spec import parse_spec
 
 _FACTOR = 4
-"""The search ranges from a given value divided by this factor to the value multiplied by it."""
+"""The search range extends from value / _FACTOR to value * _FACTOR."""
 _RANDOM_TRIALS = 3
 """The number of random trials at the start. Optuna's default of ten is for longer searches."""
 
@@ -27,11 +27,11 @@ def search(
 ) -> tuple[str, str]:
     """Run `trials` trials, and return the rule and the learning rate with the lowest `cost`.
 
-    The first trial is `rule` with the first of `rates`. The sampler is seeded, so a
-    search that is started again finds its earlier runs.
+    The first trial uses `rule` and `rates[0]`. The sampler is seeded, so a restarted search repeats
+    the same trials and can reuse their runs.
 
     Args:
-        rates: several learning rates span the range; a single one is its middle.
+        rates: the learning rates that span the search range. A single rate is its center.
     """
     import optuna
 

@@ -58,15 +58,15 @@ def train(
         is_script: run `arignote run --out OUT ARGUMENTS` instead.
 
     Raises:
-        UserError: a mistake in the arguments.
+        UserError: the arguments are invalid.
         ArignoteError: the run failed.
-        KeyboardInterrupt: this process or the run got a signal to stop, and the run has saved.
+        KeyboardInterrupt: this process or the run was stopped by a signal.
     """
     words = ["arignote", "train", *arguments, "--out", str(out)]
     if is_script:
         words = ["arignote", "run", "--out", str(out), *arguments]
     with TemporaryFile("w+") as errors:
-        # Fork to reuse our imports, which would take a new interpreter half a second.
+        # Fork to reuse our imports, which would cost a new interpreter half a second.
         process = get_context("fork").Process(target=_launch, args=(words, variables, errors))
         process.start()
         asked: list[int] = []

@@ -75,7 +75,11 @@ class _Backward:
         return dict(zip(keys, np.median(self._fractions, axis=0), strict=True))
 
     def buckets(self) -> list[tuple[float, float]]:
-        """Return each gradient bucket's ready time and size as fractions, for `Costs.buckets`."""
+        """Return a (ready time, size) pair for each gradient bucket, for `Costs.buckets`.
+
+        The time is a fraction of the forward and backward pass, and the size is a fraction of all
+        gradients.
+        """
         ready, total = self._ready(), sum(b.stop - b.start for b in self._buckets)
         return [
             (max(ready[b.vector, member] for member in b.members), (b.stop - b.start) / total)
@@ -201,7 +205,7 @@ def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) ->
 
 
 def variation(times: Any) -> dict[str, float]:
-    """Return the relative standard deviation across workers and the autocorrelation of step times.
+    """Return how much step times vary between workers, and their autocorrelation over time.
 
     `times` has the shape (workers, rounds). See `Costs.spread` and `Costs.correlation`.
     """

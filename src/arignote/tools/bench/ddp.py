@@ -2,12 +2,12 @@
 
 `arignote compare --rules bsp,ddp` uses it, and so does `--rule arignote.bench.ddp:DDP`. Forward and
 backward run through DDP, which averages the gradients over gloo, and torch's optimizer updates all
-weights on every worker. Model, data, order of the samples, validation and checkpoints are those of
-every other rule. What differs from our own `bsp`:
+weights on every worker. The model, data, sample order, validation and checkpoints are the same as
+with any other rule (synchronization strategy). It differs from Arignote's `bsp` rule as follows:
 
-- DDP exchanges during backward, so that time counts as `calc`.
-- A worker's gradient counts equally even if its batch is smaller than those of others.
-- Batch-norm statistics are those of worker 0 (DDP's `broadcast_buffers`).
+- DDP communicates during the backward pass, so that time counts as `calc`.
+- All gradients have equal weight, even if a worker's batch is smaller than the others.
+- Batch norm statistics come from worker 0 (DDP's `broadcast_buffers`).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class DDPOptions(RuleOptions):
-    """Options of the DDP baseline. It has none, and only rejects unsupported settings."""
+    """Options of the DDP baseline. This class adds no options, but rejects unsupported settings."""
 
     def check(self, settings: Settings) -> None:
         train = settings.train
@@ -53,7 +53,7 @@ class DDP(Rule):
         """Create the Gloo process group and wrap the model in DistributedDataParallel.
 
         Raises:
-            UserError: the model is not one PyTorch module on CPUs.
+            UserError: the model is not a single PyTorch module on the CPU.
         """
         module: Any = getattr(replica, "module", None)
         if module is None or replica.parameters[0].device.type != "cpu":
@@ -79,12 +79,13 @@ class DDP(Rule):
 
         def run(*inputs: Any, **named: Any) -> Any:
             self._has_run = True
+            # Without inputs, produce zero gradients so that this worker joins DDP's all-reduce.
             return plain(*inputs, **named) if inputs or named else 0 * sum(p.sum() for p in trained)
 
         wrapped = nn.Module()
         wrapped.module, wrapped.forward = module, run
         self._ddp: Any = DistributedDataParallel(wrapped, gradient_as_bucket_view=True)
-        # In a validation, workers may have different numbers of batches.
+        # Bypass DDP in validation, where workers may have different numbers of batches.
         module.forward = lambda *inputs, **named: (self._ddp if module.training else plain)(
             *inputs, **named
         )

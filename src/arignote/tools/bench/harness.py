@@ -1,8 +1,8 @@
 """A benchmark harness that times several cases in interleaved rounds and compares them.
 
-Every round runs each case once, so other load on the machine affects all cases alike. The time of a
-case in a round is that of its slowest worker. The ratio of two cases is the median over all rounds
-of (seconds of one / seconds of the other), so it is reliable even if the machine's speed changes.
+Every round runs each case once, so other load on the machine affects all cases equally. A case's
+time in a round is the time of the slowest worker. Two cases are compared by the median of their
+per-round time ratios, which stays reliable even if the machine's speed changes.
 
 You can use it in your own scripts too: see `benchmarks/own_loop.py`.
 """
@@ -53,11 +53,11 @@ class Case:
 
     name: str
     run: Callable[[], int | None]
-    """The function returns the number of bytes that this worker sent, or None if it is unknown."""
+    """The function to time. It returns the bytes that this worker sent, or None if unknown."""
     peer: bool = False
     """Whether this case is a baseline against which the other cases are compared."""
     alone: bool = False
-    """Whether only worker 0 runs it, while the others sleep."""
+    """Whether only worker 0 runs this case, while the other workers sleep."""
     samples: int = 0
     """Number of samples that a worker processes per run."""
     prepare: Callable[[], object] | None = None
@@ -84,7 +84,7 @@ class Row:
     samples_per_second: float | None
     """Samples per second of all workers; None if the case processes no samples."""
     ratios: dict[str, float]
-    """For each peer, the median over all rounds of (this case's time / the peer's time)."""
+    """For each baseline case, the median per-round ratio of this case's time to the baseline's."""
     chosen: str | None = None
     """The exchange that `auto` has chosen."""
 
@@ -122,7 +122,8 @@ def measure(
     for case in cases:
         _run_turn(case, comm, warm_up=0)
     first = comm.allreduce_scalars([case.seconds.pop() for case in cases], _WHAT) / comm.size
-    # The previous case has filled the caches. All cases of a group get equally many warm-up runs.
+    # Warm up again, since the previous case has filled the caches. Use the same number of warm-up
+    # runs for all cases of a group.
     warm_up = 3 if min(first) < 0.005 else 1
     if least_rounds and (warm_up + 1) * _MIN_ROUNDS * sum(first) > seconds:
         warm_up, rounds = 0, max(least_rounds, int(seconds / sum(first)) - 1)
@@ -153,7 +154,7 @@ def _run_turn(case: Case, comm: Communicator, warm_up: int) -> None:
         if case.prepare is not None:
             case.prepare()
         if not case.alone:
-            # The second barrier is so short that no worker goes to sleep in it and wakes up late.
+            # Use two barriers. The second is so short that no worker sleeps in it and wakes late.
             comm.synchronize(_WHAT)
             comm.synchronize(_WHAT)
         begun = time.perf_counter()

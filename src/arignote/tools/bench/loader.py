@@ -142,7 +142,7 @@ def _measure_startup(options: dict[str, Any], loaders: int, starts: int) -> Iter
 def _memory(others: list[psutil.Process], data: str) -> dict[str, int]:
     """Return the private memory of the largest loader process and the total PSS of all loaders.
 
-    Batches, the mapped `data` and the `others` among our child processes do not count.
+    This excludes batch buffers, the memory-mapped `data` and the child processes in `others`.
     """
     private, total = 0, 0
     for process in set(psutil.Process().children(recursive=True)) - set(others):

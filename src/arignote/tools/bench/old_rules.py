@@ -1,6 +1,7 @@
 """Worker code for the deprecated `arignote bench straggler` and `bench centre` commands.
 
-Computation is emulated by sleeping, since workers may share cores. The rules are real.
+Computation is emulated by sleeping, since workers may share cores. The synchronization rules are
+not emulated.
 """
 
 from __future__ import annotations
@@ -173,7 +174,7 @@ def centre(options: dict[str, Any]) -> Rows:
     if process().groups.servers:
         model = {"period": period, "step_seconds": step_seconds, "bytes_per_second": most}
         if full_at <= comm.size:
-            # Otherwise the servers were never full, and more workers would have reached more.
+            # Otherwise the servers were never saturated, so the measurement is only a lower bound.
             model["measured_at"] = max(reached) / reached[0]
         yield {"kind": "model", **model, "full_at": full_at}
     row = {"kind": "comm", "name": options["rule"], "elements": elements, **cost}

@@ -25,7 +25,9 @@ def stand_in_data(model: str) -> str:
 
 
 class RandomTokens(ArrayDataset):
-    """A dataset of random tokens, with the arguments LENGTH,VOCABULARY and optionally CLASSES.
+    """A dataset of random tokens for benchmarking text models.
+
+    Its spec takes the arguments LENGTH,VOCABULARY and optionally CLASSES.
 
     As in a natural text, the frequency of a token is inversely proportional to its rank, so that a
     batch uses about as many rows of an embedding as a real one does.

@@ -28,7 +28,7 @@ _LEARNING_RATE = 0.1
 _QSGD_TOLERANCE = 0.3
 """The error of 4-bit quantization stays below this. An unsynchronized worker is far above it."""
 _STEP_SECONDS = 0.01
-"""The minimum step time, which imitates a real model. trickle sends what fits into this time."""
+"""The minimum step time, to imitate a real model. `trickle` sizes its messages to fit the step."""
 
 
 def results(
@@ -93,7 +93,7 @@ def _train(comm: Communicator, device: torch.device) -> dict[str, dict[str, Any]
         own.step()
         alone.step()
     missed = abs(own.loss() - alone.loss()) / (first - alone.loss())
-    # Unlike Python's `max`, torch's keeps a NaN.
+    # Unlike Python's `max`, torch's `amax` propagates NaN.
     apart, missed = torch.tensor(comm.allgather_object([apart, missed], _WHAT)).amax(0).tolist()
     rule = rule_names.rule_name(rule_names.running_rule())
     return {
@@ -113,7 +113,8 @@ class Learner:
     """A small classifier that learns to map fixed random vectors to their labels.
 
     Args:
-        rank: the worker whose samples it trains on with DDP; None trains on all samples alone.
+        rank: the rank whose samples to train on with DDP, or None to train on all samples without
+            DDP.
     """
 
     def __init__(self, workers: int, rank: int | None, device: torch.device) -> None:

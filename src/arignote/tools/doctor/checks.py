@@ -87,7 +87,7 @@ class Diagnosis(BaseModel):
     links_left_out: int = 0
     """The number of pairs of hosts whose link was not measured."""
     way: str = ""
-    """How the workers of a run over ssh connect."""
+    """A description of how the workers connect in a run over ssh."""
     workers: list[Worker] = []
     notes: list[str] = []
     """Findings that do not prevent a run."""
@@ -98,10 +98,10 @@ def examine(settings: Launch, *, timeout_seconds: float, link_seconds: float = 0
 
     Args:
         timeout_seconds: how long a host, and then the MPI job, may take to answer.
-        link_seconds: after this time, no further link between hosts is measured.
+        link_seconds: the time limit for starting new measurements of links between hosts.
 
     Raises:
-        UserError: a host cannot be parsed, or has too few slots.
+        UserError: a host specification is invalid, or the hosts have too few worker slots.
     """
     allocation = find_allocation()
     named = settings.hosts or settings.hostfile
@@ -200,7 +200,10 @@ def _mismatches(
 def run_job(
     settings: Launch, hosts: Sequence[str], timeout_seconds: float, link_seconds: float
 ) -> tuple[dict[str, Any], list[str]]:
-    """Run an MPI test job (one process per host, or two on one host); return facts and problems."""
+    """Run a small MPI test job, and return facts about MPI and a list of problems.
+
+    The job has one process per host, or up to two processes if there is only one host.
+    """
     allocation = find_allocation()
     changes: dict[str, Any] = {"servers": 0, "devices": []}
     if len(hosts) > 1:

@@ -43,12 +43,15 @@ def _train(module: nn.Module, device: torch.device, parts: int, part: int | None
         loss.backward()  # type: ignore[no-untyped-call]
         optimizer.step()
         if part is not None:
-            # Scripts log the mean loss, for which their process group needs NCCL too.
+            # Real scripts log the mean loss, so test a collective on the script's own group too.
             dist.all_reduce(loss.detach())
 
 
 def differences_of(wrap: Any, device: torch.device, parts: int, part: int) -> list[torch.Tensor]:
-    """Train `wrap(module)`; return each worker's relative error against single-process training."""
+    """Train the model `wrap(module)`, and compare it with single-process training.
+
+    Return the relative error of each worker's weights. All ranks must call this.
+    """
     torch.manual_seed(0)
     wrapped = wrap(network().to(device))
     _train(wrapped, device, parts, part)
@@ -66,7 +69,7 @@ def differences_of(wrap: Any, device: torch.device, parts: int, part: int) -> li
 
 
 def report(differences: list[torch.Tensor], **facts: str) -> None:
-    """Print the largest difference, and leave the process group."""
+    """Print the largest weight difference as JSON on rank 0, and destroy the process group."""
     line = json.dumps({"difference": float(torch.cat(differences).max()), **facts})
     if dist.get_rank() == 0:
         os.write(1, f"\n{line}\n".encode())

@@ -27,7 +27,10 @@ from arignote.tools.doctor.ddp_script import differences_of, report
 
 
 def _pretend_hosts(workers: Communicator) -> None:
-    """Regroup the workers into several equally sized simulated hosts, which the rules require."""
+    """Assign the workers to simulated hosts, unless they already run on several equal hosts.
+
+    The FSDP rules need at least two hosts with the same number of workers.
+    """
     counts = [len(ranks) for ranks in ranks_by_host()]
     if len(counts) > 1 and len(set(counts)) == 1:
         return

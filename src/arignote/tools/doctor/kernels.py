@@ -33,7 +33,7 @@ def _row(find_fault: Callable[[torch.device], str], device: torch.device) -> dic
     except Exception as error:
         if not is_gpu:
             raise
-        # Triton may be missing, lack a C compiler, or not know this GPU. A run works without it.
+        # Triton may be missing, have no C compiler, or not support this GPU. Runs do not need it.
         cause = f"{type(error).__name__}: " + str(error).strip().rpartition("\n")[2]
         return {
             "refused": (

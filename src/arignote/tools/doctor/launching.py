@@ -76,7 +76,10 @@ class Outcome:
         return {name: value for one in found for name, value in one.items()}
 
     def errors(self) -> list[str]:
-        """Return the launcher's errors, or else the last line of a run that has failed."""
+        """Return the launcher's error messages, or an empty list if the run succeeded.
+
+        If a failed run printed no such message, return the last line of its stderr.
+        """
         if not self.code:
             return []
         lines = [line for line in self.err.splitlines() if line.strip()]
@@ -99,7 +102,7 @@ def run_probe(job: Job, rule: str, **task: Any) -> Outcome:
     """Run `probe.py` on the job's hosts, with `task` as the fields of `probe.Task`.
 
     Raises:
-        UserError: our cache cannot be written.
+        UserError: Arignote's cache directory is not writable.
         KeyboardInterrupt: the run was asked to stop.
     """
     task["names"] = [host.name for host in job.hosts]

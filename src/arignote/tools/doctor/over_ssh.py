@@ -107,7 +107,10 @@ def _notes(found: Diagnosis, facts: Mapping[str, HostFacts], shares: str) -> Ite
 def _examine_mpi(
     settings: Launch, names: Sequence[str], results: Mapping[str, Any], timeout_seconds: float
 ) -> tuple[dict[str, Any], list[str]]:
-    """Run a small MPI job and return its facts and notes, which are empty if MPI is missing."""
+    """Run a small MPI test job, and return facts about MPI and notes for the user.
+
+    Both are empty if MPI is not installed.
+    """
     try:
         if find_mpirun(settings) is None:
             return {}, []
@@ -115,7 +118,7 @@ def _examine_mpi(
         return {}, [str(error)]
     settings, notes = _for_mpi(settings), []
     if len(names) > 1 and results["is_forwarded"]:
-        # MPI would wait in vain at a firewall, or open the ports that the tunnel keeps closed.
+        # MPI would hang at a firewall, or open the ports that the tunnel is meant to keep closed.
         settings, names = settings.model_copy(update={"hosts": [], "hostfile": ""}), names[:1]
         notes.append(
             "MPI was not tested between the hosts because it requires all ports to be open "
@@ -126,7 +129,7 @@ def _examine_mpi(
     facts, problems = checks.run_job(settings, names, timeout_seconds, 0)
     facts.pop("links", None)
     if len(names) > 1 and "processes" not in facts:
-        # For a missing program, mpirun only has an exit code.
+        # mpirun reports only an exit code for a missing program, so add the likely cause.
         problems = [
             sentences(line, "MPI requires the same Python installation on all hosts.")
             for line in problems

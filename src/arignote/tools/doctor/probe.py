@@ -32,14 +32,14 @@ from arignote.tools.doctor.launching import MARK, say_progress
 
 _WHAT = "arignote doctor"
 _WORK_SECONDS = 240.0
-"""How much longer a worker may take to answer while it measures, or compiles the kernels."""
+"""The extra timeout for a worker that is running measurements or compiling the kernels."""
 
 
 class Task(NamedTuple):
     """The options of doctor's test script, which are passed as JSON on its command line."""
 
     names: Sequence[str]
-    """The hosts as the user has named them, in the order of their node ranks."""
+    """The host names as the user specified them, ordered by node rank."""
     timeout_seconds: float
     link_seconds: float = 0.0
     trains: bool = False
@@ -69,7 +69,7 @@ def main(task: Task) -> None:
         for found in auto_trial.results(comm, host, device, gpu_problem):
             _say(comm, **found)
     else:
-        # One step shows that the script's own group works too, which on GPUs is NCCL's.
+        # Run one step to check the script's own process group, which uses NCCL on GPUs.
         wrapped = DistributedDataParallel(torch.nn.Linear(8, 8, device=device))
         wrapped(torch.ones(1, 8, device=device)).sum().backward()
     dist.destroy_process_group()
@@ -79,13 +79,16 @@ def _pose_as_own_host() -> None:
     """Give this worker a unique hostname, because `auto` uses plain DDP on a single host."""
     name = f"{platform.node()}-{os.environ['RANK']}"
     registry.replace(platform, "node", lambda: name)
-    # The torchrun of a single host has no relay, and these "hosts" need none to stay on loopback.
+    # On a single host, torchrun has no relay, and the simulated hosts can connect over loopback.
     connect_mode.keep_on_loopback()
     os.environ[CONNECT_VARIABLE] = connect_mode.DIRECT
 
 
 def _join(timeout: timedelta, *, has_gpu: bool) -> tuple[Communicator, torch.device, str]:
-    """Connect, and return the communicator, device and backend. All ranks must call this."""
+    """Connect to the other workers, and return the communicator, device and backend name.
+
+    All ranks must call this.
+    """
     if devices := os.environ.get(DEVICES_VARIABLE):
         has_gpu = has_gpu and any_accelerator(devices.split(","))
     has_nccl = has_gpu and bool(accelerator.nccl_version())

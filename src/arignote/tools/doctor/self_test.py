@@ -23,7 +23,7 @@ from arignote.recorder.summary import markdown_table
 from arignote.tools.doctor import whole_runs
 
 TOLERANCE = 1e-4
-"""Rounding errors stay far below this, and a missing gradient of one worker is far above it."""
+"""The tolerance for weight errors. Rounding is far below it, and a lost gradient far above."""
 
 
 @dataclass
@@ -74,7 +74,7 @@ def _cells(found: dict[str, Any]) -> list[str]:
 
 
 def is_run_right(found: dict[str, Any]) -> bool:
-    """Return whether a test run's error is within its tolerance, or the default if it has none."""
+    """Return whether a test run's weight or loss difference is within the tolerance."""
     return bool(found["difference"] <= found.get("tolerance", whole_runs.TOLERANCE))
 
 
@@ -88,7 +88,7 @@ def _run_cells(found: dict[str, Any]) -> list[str]:
 
 
 def _notes(found: dict[str, Any]) -> list[str]:
-    """Return notes on why an all-reduce algorithm is unavailable, or how it moves GPU memory."""
+    """Return the report's notes about one all-reduce algorithm, such as why it is unavailable."""
     notes = found.get("notes", {})
     said = [found.get("refused"), notes.get("memory"), *notes.get("refused", {}).values()]
     return [text for text in said if text]

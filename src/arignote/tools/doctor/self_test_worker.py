@@ -57,7 +57,7 @@ def trainer_for(
     """Build a trainer for workers that are already connected. All ranks must call this.
 
     Args:
-        given: settings by their dotted names, which override the model's defaults.
+        given: settings keyed by dotted name, which override the model's defaults.
     """
     comm = groups.workers
     layers = find_model(given["run.model"]).defaults, {**given, "launch.workers": comm.size}
@@ -79,7 +79,10 @@ def _weights_now(trainer: Trainer) -> torch.Tensor:
 
 
 def _train_reference(workers: int, folder: Path) -> float:
-    """Train the end-to-end tests' reference model on the CPU; return how far its weights moved."""
+    """Train the CPU reference model for the end-to-end tests.
+
+    Return the distance between its initial and final weights.
+    """
     alone = {"train.batch_size": whole_runs.BATCH * workers, "launch.devices": ["cpu"]}
     given = whole_runs.settings_for(workers) | alone
     trainer = trainer_for(given, form_groups(SerialCommunicator(), 0), folder)
@@ -90,7 +93,10 @@ def _train_reference(workers: int, folder: Path) -> float:
 def _check(
     given: Mapping[str, Any], groups: ProcessGroups, folder: Path, alone: torch.Tensor | None
 ) -> dict[str, Any]:
-    """Test training and resuming with one all-reduce algorithm against the reference `alone`."""
+    """Test training and resuming with one all-reduce algorithm, and return a report row.
+
+    `alone` holds the weights of the single-process reference on rank 0, and is None elsewhere.
+    """
     try:
         trainer = trainer_for(given, groups, folder / "whole")
     except UserError as error:

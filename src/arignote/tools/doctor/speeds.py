@@ -124,7 +124,7 @@ def _measure_cpus(count: int) -> dict[str, Any]:
         torch.set_num_threads(1)  # torchrun does the same.
     with ThreadPoolExecutor(count) as pool:
         rates = list(pool.map(_gflops, [torch.device(CPU)] * count))
-    # These workers share the cores, so they only differ by chance.
+    # These workers share the same cores, so any speed difference between them is noise.
     speed = Speed.of([fmean(interval) for interval in zip(*rates, strict=True)])
     return {"devices": [CPU] * count, "speeds": [speed] * count}
 
@@ -135,7 +135,7 @@ def _gflops(device: torch.device) -> list[float]:
     dtype = torch.float32
     if accelerator.is_gpu(device):
         width = _GPU_WIDTH
-        # The GPU that is faster in fp32 may be the slower one in 16 bits.
+        # Measure in 16 bits, because GPUs may rank differently in fp32.
         dtype = torch.bfloat16 if accelerator.computes_bf16(device) else torch.float16
     matrix = torch.rand(width, width, dtype=dtype, device=device)
 
@@ -157,7 +157,10 @@ def _gflops(device: torch.device) -> list[float]:
 
 
 def without_noise(speeds: Sequence[Speed]) -> list[float]:
-    """Return each worker's mean speed, averaged over workers that differ only by noise."""
+    """Return each worker's mean speed, with measurement noise smoothed out.
+
+    Workers whose speed ranges overlap or nearly overlap all get the mean speed of their group.
+    """
     alike: list[list[Speed]] = []
     for speed in sorted(speeds, key=lambda one: one.least):
         if not alike or speed.least > (1 + _TOLERANCE) * max(one.most for one in alike[-1]):

@@ -24,7 +24,9 @@ from arignote.launch_common.script_rule import rule_variables
 from arignote.recorder.events import read_events
 
 TOLERANCE = 0.05
-"""bf16 stays far below this. A lost step, or a missing gradient of one worker, is far above it."""
+"""The tolerance for `difference`: far above bf16 rounding, and far below the effect of a lost step
+or a missing gradient.
+"""
 REFERENCE = "reference"
 """The directory of the single-process reference run."""
 SCRIPTS = {"a DDP script": "ddp_script", "an FSDP script": "fsdp_script"}
@@ -47,18 +49,18 @@ def settings_for(workers: int) -> dict[str, Any]:
 
 
 def try_defaults(launch: Launch, folder: Path, moved: float, *, kills: bool) -> dict[str, Any]:
-    """Test `arignote train`, and return a report row with its error against the reference run.
+    """Run `arignote train`, compare its weights with the reference run, and return a report row.
 
     Args:
         folder: a new directory next to `REFERENCE`.
         moved: how far the weights moved in the reference run.
-        kills: whether the last worker is killed in the middle.
+        kills: whether to kill the last worker halfway through, to test restarts.
 
     Raises:
-        ArignoteError: the run has failed, or was not restarted as often as it should.
+        ArignoteError: the run failed or restarted unexpectedly, or the worker was not killed.
         KeyboardInterrupt: this process was asked to stop.
     """
-    # Synthetic images need no loaders, but images from files get them by default.
+    # Synthetic images need no loader process, but image files use one by default, so test it.
     given = settings_for(launch.workers) | {"loading.loaders": 1}
     launch = launch.model_copy(update={"restarts": 1})
     settings = resolve([("", nest(given, "")), ("", {"launch": launch.model_dump()})])

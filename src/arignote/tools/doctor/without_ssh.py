@@ -35,9 +35,9 @@ from arignote.tools.doctor import speeds
 from arignote.tools.doctor.checks import LinkReport
 
 _MEASURE_SECONDS = 60.0
-"""How much longer a host may take to answer while it measures."""
+"""The extra timeout for a host that is running measurements."""
 _FAST_MBIT = 5000
-"""Half of 10-gigabit Ethernet. For a slower link we suggest auto, and otherwise no rule."""
+"""Half the rate of 10-gigabit Ethernet. `auto` is suggested only for slower links."""
 
 
 class Findings(BaseModel):
@@ -49,7 +49,7 @@ class Findings(BaseModel):
     variables: dict[str, dict[str, str]] = {}
     """The environment variables to set on each host."""
     tunnels: dict[str, str] = {}
-    """The command that must keep running on each host that comes through a tunnel."""
+    """The ssh command that must keep running on each host that connects through a tunnel."""
     advice: list[str] = []
     notes: list[str] = []
     """Findings that do not stop a run."""
@@ -222,12 +222,12 @@ def _suggest_variables(
 ) -> None:
     common = {RULE_VARIABLE: rule} if rule else {}
     if shares:
-        # Shares need a rule, and bsp keeps DDP's result.
+        # Uneven batch sizes require a rule, and bsp gives the same result as DDP.
         common = {RULE_VARIABLE: rule or "bsp", SHARES_VARIABLE: shares}
     found.variables = {host: dict(common) for host in found.hosts}
     for host, endpoint in zip(found.hosts, endpoints, strict=False):
         if endpoint.is_chosen:
-            # A run with a rule chooses it too, but plain torch does not.
+            # Arignote would choose this interface in a run with a rule, but plain torch would not.
             found.variables[host][INTERFACE_VARIABLE] = endpoint.interface
 
 

@@ -33,7 +33,7 @@ def export(run: str, checkpoint: str, out: str, *, force: bool = False) -> dict[
         force: overwrite an existing file.
 
     Raises:
-        CheckpointError: the checkpoint does not exist or does not fit the model.
+        CheckpointError: the checkpoint does not exist or does not match the model.
         UserError: the file cannot be written, or torch cannot trace the model.
     """
     target = _checked_target(out, force=force)
@@ -111,7 +111,7 @@ def _metadata(trained: TrainedModel) -> dict[str, str]:
 
 
 def _write_safetensors(trained: TrainedModel, path: Path) -> None:
-    # Copy the tensors, because tied weights share their memory, which safetensors refuses.
+    # Copy the tensors, because safetensors rejects tied weights that share memory.
     tensors = {k: v.clone().contiguous() for k, v in trained.model.module.state_dict().items()}
     path.write_bytes(safetensors.torch.save(tensors, metadata=_metadata(trained)))
 

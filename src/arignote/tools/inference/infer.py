@@ -45,7 +45,7 @@ def evaluate(run: str, checkpoint: str, data: str | None = None) -> dict[str, An
     saved = read_checkpoint(run, checkpoint, with_state=True)
     train = saved.settings.train.model_copy(update={"compile": False, "balance": False})
     changes = {} if data is None else {"data": read_like(data, saved.settings.run.data)}
-    # Normalize on the host, since a device would miss the mean and deviation that we set below.
+    # Normalize in the loader, since the device would ignore the statistics that we set below.
     loading = saved.settings.loading.model_copy(update={"normalize": "loader"})
     run_settings = saved.settings.run.model_copy(update=changes)
     changed = {"train": train, "run": run_settings, "loading": loading}

@@ -69,7 +69,7 @@ def read_checkpoint(run: str, which: str, *, with_state: bool = False) -> Checkp
         with_state: also read the model's saved attributes.
 
     Raises:
-        CheckpointError: it does not exist or is damaged.
+        CheckpointError: the checkpoint does not exist or is corrupted.
         UserError: there is no checkpoint of this name, or the model is not an `arignote.Model`.
     """
     # Take the model from the configuration, which the command line has checked. The checkpoint

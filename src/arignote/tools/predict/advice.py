@@ -26,12 +26,14 @@ from arignote.tools.predict.formulas import (
 )
 
 ERROR = 0.25
-"""The relative error that we allow for; see docs/predict.md."""
+"""The relative error margin of a prediction; see docs/predict.md."""
 _MOST_MEASURED = 4
 _TIE = 0.02
-"""Choices that are this close to the fastest count as equally fast."""
+"""Configurations within this fraction of the fastest step time count as equally fast."""
 _NOT_BY_DEFAULT = ("swap", "two-level", "post-local")
-"""`swap` averages nothing, `two-level` needs options, and `post-local` changes its period."""
+"""Rules that are skipped by default: `swap` averages nothing, `two-level` needs options, and
+`post-local` changes its period.
+"""
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ from arignote.tools.predict.formulas import (
 from arignote.tools.views.history import read_histories, refuse_damage
 
 _PAYLOAD = 1448 / 1514
-"""The fraction of an Ethernet frame that TCP leaves for data."""
+"""The fraction of an Ethernet frame that is TCP payload."""
 _UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9, "us": 1e-6, "ms": 1e-3, "s": 1.0}
 _NUMBER = r"(\d{1,9}(?:\.\d{1,9})?)"
 _LATENCY_SECONDS = 50e-6
@@ -35,7 +35,7 @@ def parse_link(text: str) -> SwitchPort:
     """Parse a network description of the form `RATE[,LATENCY]`, such as `1gbit,50us`.
 
     Raises:
-        UserError: it has another form, or the rate is 0.
+        UserError: `text` has a different format, or the rate is 0.
     """
     match = re.fullmatch(rf"{_NUMBER}([kmg]bit)(?:,{_NUMBER}([um]?s))?", text.lower(), re.ASCII)
     if match is None or not float(match[1]):
@@ -52,7 +52,7 @@ def measure_costs(
     """Launch workers on this machine and measure the time of each part of a training step.
 
     Returns:
-        The costs, and the reason for each codec that does not fit the model.
+        The costs, and an error message for each codec that cannot be used with the model.
 
     Raises:
         ArignoteError: the model cannot be trained.
@@ -85,7 +85,7 @@ class Calibration:
     busy_seconds: float | None
     """Seconds per step for data, forward, backward and update."""
     update: str
-    """The field of `Costs` with the time of that run's update."""
+    """The name of the `Costs` field that corresponds to the earlier run's optimizer update."""
     spread: float | None
     warnings: list[str]
 
@@ -110,7 +110,7 @@ def read_calibration(run_folder: Path, settings: Settings) -> Calibration:
     """Read the compute timings of an earlier run, which may be unfinished, to calibrate against.
 
     Raises:
-        UserError: this is not a run of `arignote train`, or it has recorded too little.
+        UserError: the run is not from `arignote train`, or has recorded too few steps.
     """
     with refuse_damage([run_folder]):
         (history,), config = read_histories([run_folder]), read_config(run_folder)
@@ -134,7 +134,7 @@ def read_calibration(run_folder: Path, settings: Settings) -> Calibration:
         workers = history.facts["placement"]["workers"]
         is_bsp = begin["rule"].partition(":")[0] == "bsp" and len(workers) > 1
         one_host = len({worker["host"] for worker in workers}) == 1
-        # Between hosts, `sync` also holds time in which the network is busy.
+        # Across hosts, `sync` also includes network time, so it says nothing about the spread.
         spread = None
         if is_bsp and one_host:
             # Prefer an epoch, which averages over the workers. Worker 0 may be the slowest.

@@ -1,22 +1,23 @@
 """The performance model of `arignote predict`: step times on a cluster from local measurements.
 
-    waiting      s sqrt(H + c H (H-1)) z(n)   for the slowest of n workers, after H steps alone
+    waiting      s sqrt(H + c H (H-1)) z(n)   for the slowest of n workers, after H local steps
     average      2 (h-1)/h B/b + 2 a          reduce-scatter and all-gather between h hosts
-    ring         2 (h-1)/h B/b + 2 (h-1) a    the same in a ring
-    factors      (n-1) (F/b + a)              a worker's F bytes of rows go around the ring
+    ring         2 (h-1)/h B/b + 2 (h-1) a    ring all-reduce between h hosts
+    factors      (n-1) (F/b + a)              all-gather of F bytes of gradient factors per worker
     overlap      e_i = max(e_{i-1}, r_i) + t_i      bucket i is ready at r_i, and takes t_i
     trickle      max(m M/b, (m M/b + a)/D)    at least, for m messages of M bytes, used D steps late
-    server       at most b/B rounds a second, however many workers ask
+    server       at most b/B exchanges per second, regardless of the number of workers
 
     s  standard deviation of a step's computation       Costs.spread * compute_seconds
     c  correlation between two steps of a worker        Costs.correlation
     z  expected maximum of n standard normal values     expected_maximum
     B  bytes of the encoded vector                      CodecCosts.wire_bytes
     b  bytes per second of a host's link, each way      SwitchPort.bytes_per_second
-    a  its latency                                      SwitchPort.latency_seconds
+    a  latency of a host's link                         SwitchPort.latency_seconds
 
-Encoding and summing take time on a worker's own cores, so they hide behind the transfer but never
-behind computation. The switch is no bottleneck. All results are means over a long run.
+Encoding and summing use the worker's own cores, so they can overlap with the transfer but never
+with computation. The network switch is assumed not to be a bottleneck. All results are means over a
+long run.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ _TRICKLE_COPIES, _COPIES_PER_BYTE = 3.0, 2.0
 """The time to encode a `trickle` step, as a multiple of the time to copy the weights, and the
 number of weights that can be copied in the time that it takes to decode one byte."""
 _CHUNKS_IN_FLIGHT, _SERVER_CHUNK_ELEMENTS = 4, 1 << 20
-"""The values of `exchange.routes.asa` and `exchange.servers.remote`; a test compares them."""
+"""Copies of constants in `exchange.routes.asa` and `exchange.servers.remote`, checked by a test."""
 
 
 @dataclass(frozen=True)
@@ -74,12 +75,12 @@ class Gradient(NamedTuple):
     """The shape of one parameter's gradient and the time at which the backward pass produces it."""
 
     ready: float
-    """When backward has computed it, as a fraction of `Costs.compute_seconds`."""
+    """When the gradient is ready, as a fraction of `Costs.compute_seconds`."""
     shape: Sequence[int]
     kind: str = ""
     """The layer's kind, `dense` or `embedding`, if the gradient may be sent as factors."""
     rows: float = 0.0
-    """The number of rows in its factors on one worker."""
+    """The number of rows in the gradient's factors on one worker."""
 
 
 @dataclass
@@ -116,7 +117,7 @@ class Costs:
     copy_seconds: float = 0.0
     """The time to copy the weights when they are not in the cache."""
     buckets: Sequence[tuple[float, float]] = ((1.0, 1.0),)
-    """For each bucket, when it is ready (as a fraction of `compute_seconds`) and its size share."""
+    """Each bucket's ready time and size, as fractions of `compute_seconds` and of the model."""
     gradients: Sequence[Gradient] = ()
     """The gradients in parameter order. Without a codec, they determine buckets and factors."""
     timed_samples: int = 0
@@ -195,13 +196,13 @@ def expected_maximum(count: int) -> float:
 
 
 def is_trickle(rule: RuleSpec) -> bool:
-    """Return whether the rule, or the outer level of a two-level rule, is `trickle`."""
+    """Return whether the synchronization rule is `trickle`, or uses `trickle` between hosts."""
     across_hosts: RuleSpec = getattr(rule.options, "outer", rule)
     return across_hosts.name == "trickle"
 
 
 def trickle_bytes(parameters: int, one_in: int, part: float = 1.0) -> int:
-    """Estimate the size in bytes of a `trickle` message that sends one in `one_in` parameters.
+    """Estimate the bytes in a `trickle` message that sends 1 / `one_in` of the parameters.
 
     Each sent value takes one byte, plus four bytes per 64 values. The message's tail is excluded.
     """
@@ -262,7 +263,7 @@ class _Formulas:
         self.link_mbit = cluster.link_mbit or coarse(cluster.link.bytes_per_second * 8 / 1e6)
         self.follows_link = exchange.route in ("auto", "hier", "ring") and exchange.codec == "fp32"
         self.within_host = costs.copy_seconds if cluster.local > 1 else 0.0
-        """The time of an average in shared memory."""
+        """The time to average the gradients in shared memory."""
         paces = cluster.paces or (*[1.0] * (cluster.workers - 1), cluster.straggler)
         self.lags = [(pace - 1) * costs.compute_seconds for pace in paces]
         """How much longer each worker's step takes."""
@@ -293,13 +294,13 @@ class _Formulas:
         if hosts == 1:
             busy = inside if self.hierarchical else part * self.codec.seconds
             return busy, busy
-        # With hier, each host acts as one worker. The host with the fewest workers sets the pace.
+        # With `hier`, each host acts as one worker. The host with the fewest workers is slowest.
         members, senders = (hosts, 1) if self.hierarchical else (workers, local)
         is_ring = self.exchange.route == "ring" or (
             self.follows_link and ring_wins(int(size), members)
         )
         sharing = workers - (hosts - 1) * local if self.hierarchical else local
-        # A top-k mean has the elements of all members.
+        # A top-k mean contains the elements that any member has selected.
         dense = part * 4 * self.costs.parameters
         mean = min(size * members, dense) if self.exchange.codec == "topk" else size
         sent = senders * (members - senders) / members * (size + mean)
@@ -392,7 +393,7 @@ class _Formulas:
             return Step(compute + update / cluster.workers, duration, sync)
         buckets = self.buckets(options)
         too_small = options.overlap == "auto" and len(buckets) == 1 and not buckets[0].factor_bytes
-        # Within a host there is no network, so overlap hides nothing.
+        # A single host has no network transfer to overlap with computation.
         if options.overlap == "off" or one_host or too_small:
             return Step(compute + update, duration, sync)
         end = used = 0.0
@@ -417,7 +418,7 @@ class _Formulas:
         steps_hidden = getattr(rule.options, "delay", 0) or getattr(rule.options, "overlap", 0)
         busy *= _BACKGROUND_SLOWDOWN if steps_hidden else 1
         apart = period / fragments
-        # However long a result may be delayed, the link carries only one round at a time.
+        # However long a result may be delayed, the link carries only one exchange at a time.
         exposed = max(busy, duration - min(steps_hidden, apart) * self.alone)
         outer = _ROUND_COPIES.get(rule.name, 0.0) * self.costs.copy_seconds / period
         sync = self.waiting(workers, apart) + self.barrier() / apart
@@ -484,7 +485,7 @@ class _Formulas:
         rate = min(remote / unsaturated.seconds, max_rate)
         limit = "the server is saturated" if rate == max_rate else ""
         if near:
-            # Worker 0 computes in the time that its server's thread leaves.
+            # Worker 0 loses the CPU time that its server thread uses.
             serving = min(0.5, rate / period * _BACKGROUND_SLOWDOWN * (busy + self.tcp(size)))
             rate += (near - serving) / self.unsynchronized(2 * busy / period).seconds
         return Step(unsaturated.calc, cluster.workers / rate - unsaturated.calc, 0.0, limit)

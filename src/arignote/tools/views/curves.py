@@ -14,7 +14,7 @@ from arignote.tools.views.series import Series
 _POINTS = 12_000
 """The maximum number of step records on a page. Beyond it, `thinned` selects which to keep."""
 _ENOUGH_STEPS = 100
-"""With fewer step records, the training loss has a value per epoch, not a running mean."""
+"""With fewer step records, the training loss is plotted per epoch instead of as a running mean."""
 _SPEED = " speed"
 """The key of the speed chart. The leading space keeps it distinct from metric names."""
 _LEFT_OUT = ("error", "error_top5")
@@ -24,8 +24,9 @@ _LEFT_OUT = ("error", "error_top5")
 def chart_data(histories: Sequence[History]) -> dict[str, Any]:
     """Return the data for all charts of the given runs as a JSON-serializable dict.
 
-    `runs` have a name, the `phases` of their epochs, and `tables`: the positions of their steps,
-    epochs and validations on each horizontal axis. Each series of `charts` belongs to a table.
+    Each entry of `runs` has a name, the time per phase of each epoch (`phases`), and the
+    x-coordinates of its steps, epochs and validations (`tables`). Each series in `charts` names the
+    table that holds its x-coordinates.
     """
     runs = []
     charts: dict[str, dict[str, Any]] = {
@@ -123,7 +124,7 @@ def _positions(history: History, events: Sequence[Event]) -> dict[str, list[floa
     """Return the x-coordinates of the events in samples, seconds and bytes sent."""
     size, counted = history.samples_per_epoch, history.counts_samples
     now = history.newest
-    # Under qsgd, the first steps come before their samples are counted.
+    # With qsgd, the first steps are recorded without a sample count, so estimate it.
     each = now.get("samples_done", 0) / max(now["step"], 1)
     return {
         "samples": [

@@ -31,7 +31,7 @@ class Note:
 
 
 class HostShare(NamedTuple):
-    """One row of the per-host table: name, worker count, share of waiting time and GPU memory."""
+    """A table row for one host: its name, worker count, share of waiting time and GPU memory."""
 
     name: str
     workers: str
@@ -55,24 +55,24 @@ HOST_HEADINGS = HostShare("host", "workers", "share of waiting", "peak GPU memor
 class History:
     """The events of one run, grouped by type and annotated with the training progress.
 
-    Steps, epochs and validations get these values, which other events need not have:
+    Step, epoch and validation events are annotated with these values:
 
-    - `epoch`: epochs done, a fraction within one;
+    - `epoch`: the number of completed epochs, which is fractional during an epoch;
     - `elapsed`: seconds since the run began, without the pauses between a stop and a resume;
     - `sent`: bytes that worker 0 has sent.
 
-    If workers were lost and others repeat their steps, only the repetition counts.
+    If steps are repeated after a worker failure, only the repeated steps are kept.
     """
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.begin: Event = {}
-        """The last event `begin`; empty before training begins."""
+        """The most recent `begin` event, or an empty dict before training begins."""
         self.steps = Series(("loss", "learning_rate"), _loss)
         self.epochs = Series(("loss",), lambda e: {"samples": e.get("samples", 0), **e["seconds"]})
         self.validations = Series(("loss", "accuracy"), lambda event: {})
         self.facts: dict[str, Event] = {}
-        """The last event of each other kind."""
+        """The most recent event of each remaining type, keyed by event type."""
         self.notes: list[Note] = []
         """Restarts, warnings, and changes of the workers or settings."""
         self.notes_left_out = 0
@@ -80,7 +80,7 @@ class History:
         self.last: Event = {}
         """The newest event."""
         self._change: Note | None = None
-        """The note about a restart or resize in progress, or None once the new workers train."""
+        """The note about the restart or resize in progress, or None once training continues."""
         self._began_at = 0.0
         """When the run would have begun if it had never been stopped and resumed."""
         self._sent_before = 0
@@ -96,7 +96,7 @@ class History:
 
     @property
     def samples_per_epoch(self) -> int:
-        """The number of samples in the last completed epoch, or else the size of the dataset."""
+        """The number of samples in the last completed epoch, or the dataset size if unknown."""
         counted = self.epochs[-1].get("samples", 0) if self.epochs else 0
         return int(counted or self.begin.get("train_size", 1))
 
@@ -107,7 +107,7 @@ class History:
 
     @property
     def counts_samples(self) -> bool:
-        """Whether sample counts are available. A custom loop without a sharded loader has none."""
+        """Whether the run recorded sample counts. Custom loops need a sharded loader for this."""
         return bool(self.newest.get("samples_done", True))
 
     @property
@@ -190,7 +190,7 @@ class History:
                 self.epochs[-_WITH_WORKERS].pop("worker_seconds", None)
             (self.steps if kind == "step" else self.epochs).add(event)
         elif kind == "validation":
-            # If a run ended within an epoch, its validation lies between two events.
+            # If a run ended mid-epoch, its validation falls between two events, so extrapolate.
             near = self.newest
             part = event["step"] / near["step"] if near["step"] else 1.0
             event["epoch"], event["sent"] = near["epoch"] * part, near["sent"] * part
@@ -274,7 +274,7 @@ def refuse_damage(run_folders: Sequence[Path]) -> Iterator[None]:
     wrong = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError, RuntimeWarning)
     try:
         with warnings.catch_warnings():
-            # NumPy only warns of infinite numbers.
+            # NumPy only warns about infinite values, so turn its warnings into errors.
             warnings.simplefilter("error", RuntimeWarning)
             yield
     except wrong as error:

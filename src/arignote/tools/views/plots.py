@@ -26,7 +26,7 @@ SUFFIXES = (".png", ".svg", ".pdf")
 AXES = {"epochs": "epoch", "steps": "step", "seconds": "elapsed", "bytes": "sent"}
 """The available x-axes, mapped to their keys in the events of a `History`."""
 _COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#5b5f66")
-"""The palette of Okabe and Ito, whose colors color-blind people can tell apart."""
+"""The colorblind-safe palette of Okabe and Ito."""
 _MARKERS = "os^Dv<>"
 _PHASE_COLORS = dict(zip(PHASES, ("#55637a", "#e69f00", "#56b4e9", "#cc79a7"), strict=True))
 _UNITS: dict[str, list[tuple[float, str]]] = {
@@ -48,9 +48,9 @@ _STYLE: dict[Any, Any] = {
     "lines.markersize": 3.5,
     "legend.frameon": False,
     "savefig.dpi": 300,
-    # Between two dollar signs, the name of a run would be read as a formula.
+    # Otherwise, text between two dollar signs in a run's name would be parsed as math.
     "text.parse_math": False,
-    # Embed TrueType fonts, because publishers refuse the default Type 3 fonts.
+    # Embed TrueType fonts, because publishers reject the default Type 3 fonts.
     "pdf.fonttype": 42,
 }
 
@@ -62,7 +62,8 @@ def plot_runs(run_folders: Sequence[Path], target: Path, against: str | None = N
         against: a name in `AXES`; by default epochs, or steps if a run uses a custom loop.
 
     Raises:
-        UserError: a run has no events, or `target` has another suffix or is not writable.
+        UserError: a run has nothing to plot, or `target` has an unsupported suffix or is not
+            writable.
     """
     if target.suffix.lower() not in SUFFIXES:
         raise UserError(
@@ -106,7 +107,8 @@ def _figure(histories: Sequence[History], against: str) -> Figure:
     losses = [value for value in values if value is not None]
     loss.set(xlabel=unit[1], ylabel="loss")
     loss.ticklabel_format(useOffset=False)
-    # Use a log axis if the loss spans more than a decade. Below three, put ticks at 1, 2 and 5.
+    # Use a log axis if the loss spans more than one order of magnitude. If it spans fewer than
+    # three, put ticks at 1, 2 and 5.
     if losses and 0 < min(losses) < max(losses) / 10:
         loss.set_yscale("log")
         if min(losses) > max(losses) / 1000:
@@ -134,7 +136,10 @@ def _label(history: History) -> str:
 
 
 def _training(history: History) -> list[Event]:
-    """Return the events with the training loss: steps for custom loops, otherwise epochs."""
+    """Return the events from which the training loss is plotted.
+
+    These are the step events for a custom training loop, and the epoch events otherwise.
+    """
     return history.steps if history.is_own_loop else history.epochs
 
 

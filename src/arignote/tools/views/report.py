@@ -33,7 +33,8 @@ def write_report(run_folders: Sequence[Path], target: Path) -> None:
     """Write an HTML report about the given runs to `target`.
 
     Raises:
-        UserError: a directory is not a run or has damaged events, or `target` is not writable.
+        UserError: a directory is not a run or has a corrupted event log, or `target` is not
+            writable.
     """
     with refuse_damage(run_folders):
         histories = read_histories(run_folders)
@@ -163,7 +164,7 @@ def _timeline(index: int, history: History) -> str:
 
 
 def _facts(history: History) -> dict[str, str]:
-    """Return labeled descriptions of a run's data, communication and hardware."""
+    """Return the report's entries on a run's data, communication and hardware, keyed by label."""
     begin, now = history.begin, history.newest
     _, seconds = history.spent
     total, steps = sum(seconds.values()), max(1, now["step"])
@@ -235,7 +236,7 @@ def _settings_section(histories: Sequence[History], settings: Sequence[Mapping[s
 
 
 def _table(histories: Sequence[History], columns: Sequence[Mapping[str, str]]) -> str:
-    """Return a table with a column per run, and a row for each name that has a value in any run."""
+    """Return an HTML table with one column per run, omitting rows that are empty for all runs."""
     head = "".join(f"<th>{escape(history.name)}</th>" for history in histories)
     rows = "".join(
         f"<tr><th>{escape(name)}</th>"

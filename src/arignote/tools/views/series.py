@@ -14,13 +14,13 @@ MOST_EVENTS = 12_000
 class Series(list[Event]):
     """A list of events in step order that downsamples itself when it grows too long.
 
-    Beyond `MOST_EVENTS`, the run is split into equal parts. Each part keeps only its first and last
-    event and those with the extremes of its curves, so no spike is lost. Sums stay exact, because
-    the last event of a part gets the `totals` of the whole part.
+    Beyond `MOST_EVENTS` events, the run is split into equal intervals. Each interval keeps only its
+    first and last event and the events with the minimum and maximum of each curve, so no spike is
+    lost. Sums stay exact, because an interval's last event stores the `totals` of the interval.
 
     Args:
         curves: the names of the values whose extremes are kept.
-        summed: returns the values of an event that are added up.
+        summed: a function that returns the values of an event that should be summed.
     """
 
     def __init__(self, curves: Iterable[str], summed: Callable[[Event], dict[str, float]]) -> None:
@@ -28,7 +28,10 @@ class Series(list[Event]):
         self._curves, self._summed = tuple(curves), summed
 
     def totals(self, event: Event) -> dict[str, float]:
-        """Return the summed values and `count` of the original events that `event` represents."""
+        """Return the sums and the event `count` that `event` contributes to the series.
+
+        After downsampling, one event may carry the totals of several discarded events.
+        """
         found: dict[str, float] | None = event.get("totals")
         return {"count": 1, **self._summed(event)} if found is None else found
 

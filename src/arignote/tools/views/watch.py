@@ -43,7 +43,7 @@ _BAR_WIDTH = 30
 _CHART_HEIGHTS = (8, 16)
 """The smallest and the largest height of a chart, in lines."""
 _WIDE = 70
-"""With this many columns, a screen has room for two charts and for numbers beside the bars."""
+"""The minimum terminal width for showing two charts, and numbers next to the bars."""
 _POINTS = 1000
 _CURVES = {"training": "blue", "validation": "magenta", "speed": "green"}
 _MARKERS = {"training": "braille", "validation": "•", "speed": "braille"}
@@ -55,13 +55,15 @@ _NOTES_SHOWN = 4
 
 
 def watch(run_folder: Path, has_launcher: Callable[[], bool]) -> None:
-    """Show a run until it ends or Ctrl-C is pressed. Without a terminal, show it only once.
+    """Display a live view of a run until the run ends or the user presses Ctrl-C.
+
+    If the output is not a terminal, print the current status once instead.
 
     Args:
-        has_launcher: whether the run still has a launcher, as far as this host can see.
+        has_launcher: returns whether the run's launcher is alive, as far as this host can tell.
 
     Raises:
-        UserError: this is not a run directory, or its events are damaged.
+        UserError: `run_folder` is not a run directory, or its event log is corrupted.
     """
     if not (run_folder / CONFIG_FILE).is_file():
         require_run(run_folder)
@@ -146,7 +148,7 @@ def _measures(history: History) -> Iterator[str]:
         yield f"learning rate {now['learning_rate']:.3g}"
     speed = now["images_per_second"]
     if history.is_own_loop and history.status != "running":
-        speed = history.mean_speed  # The last few steps may have had a checkpoint.
+        speed = history.mean_speed  # The last few steps may include a checkpoint save.
     elif not history.counts_samples and history.steps:
         (speed,) = history.speeds([len(history.steps) - 1])
     if speed:
@@ -254,7 +256,10 @@ def _hosts(history: History, limit: int) -> Table:
 
 
 def _workers(history: History, width: int, limit: int) -> RenderableType:
-    """Return a table of the time per phase in the last epoch for the `limit` busiest workers."""
+    """Return a table of each worker's time per phase in the last epoch.
+
+    Only the `limit` busiest workers are shown.
+    """
     spent = history.epochs[-1].get("worker_seconds") if history.epochs else None
     if not spent:
         return ""
