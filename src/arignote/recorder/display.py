@@ -1,7 +1,7 @@
 """Show a run's progress as a progress bar in a terminal, or as plain text otherwise.
 
-The launcher does this, based on the events that the workers write. The workers cannot, because
-their output goes through mpirun's pipes, so they don't know the width of the terminal.
+The launcher renders the progress from the events that the workers log. The workers cannot do it
+themselves, because their output goes through mpirun's pipes, which hide the terminal width.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from arignote.recorder.summary import Summary, metrics_text, phase_rows, read_su
 
 _GPUS_SHOWN = 8
 _NAMES_SHOWN = 20
-"""Maximum number of names of skipped tensors to show per reason."""
+"""The maximum number of skipped tensors to list by name for each reason."""
 
 
 class Display:
@@ -40,16 +40,16 @@ class Display:
         self.ended = False
         """Whether the run has finished or stopped."""
         self.begun: dict[str, Any] | None = None
-        """The event `begin`; None before training begins."""
+        """The `begin` event, or None before training begins."""
         self.stepped = False
-        """Whether a step was recorded since then."""
+        """Whether a step has been recorded since the `begin` event."""
         self._recovers = False
         self._restart: dict[str, Any] | None = None
-        """The event `restart`, until the new workers train."""
+        """The `restart` event, kept until the new workers begin training."""
         self._sample_name = "images"
         self._data = ""
         self._ways: list[str] = []
-        """How vectors are exchanged and weights updated."""
+        """Messages that describe how tensors are exchanged and how weights are updated."""
         self._tail = tail
         self._run_folder = run_folder
         self._console = Console(highlight=False, soft_wrap=True)
@@ -93,7 +93,7 @@ class Display:
         if self._live:
             self._console.out(text, highlight=False)
         else:
-            # Without rich, which is slow if workers print a lot.
+            # Bypass rich, which is slow if the workers print a lot.
             (sys.stderr if error else sys.stdout).write(text + "\n")
 
     def refresh(self) -> None:
@@ -233,7 +233,7 @@ class Display:
             f"{summary.wire_bytes / 1e6:,.1f} MB on the wire"
             + ("" if accuracy is None else f", validation accuracy {accuracy:.2%}")
         )
-        # bsp exchanges in every step and does not count it, and a user's rule need not either.
+        # bsp does not count its exchanges, which happen in every step. Custom rules may not either.
         rule = summary.rule.partition(":")[0]
         if summary.workers > 1 and rule != "bsp" and (summary.exchanges or "." not in rule):
             count = f"{summary.exchanges:,} exchanges"

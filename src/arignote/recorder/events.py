@@ -1,8 +1,9 @@
 """Write and read events.jsonl, a run's append-only event log with one JSON object per line.
 
-Every event has `event` (its kind) and `time` (seconds since 1970). Kinds: start, placement, data,
-exchange, weights, begin, step, epoch, validation, checkpoint, warning, resume, balance, hosts, end,
-and those that the launcher writes: restart, resize. `start` states the `format` of later events.
+Every event has an `event` field (its type) and a `time` field (a Unix timestamp). The types include
+start, placement, data, exchange, weights, begin, step, epoch, validation, checkpoint, warning,
+resume, balance, hosts and end, as well as restart and resize, which the launcher writes. A `start`
+event records the `format` version of the events that follow it.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class EventFile:
     """Appends events to a run's events.jsonl file."""
 
     def __init__(self, run_folder: Path) -> None:
-        # Unbuffered: a line that failed on a full disk must not be written with the next one.
+        # Disable buffering, so that a line that failed on a full disk is not retried with the next.
         self._file = (run_folder / EVENTS_FILE).open("ab+", buffering=0)
         with suppress(OSError):
             # If a crash has cut the last line short, the next event must not become part of it.
@@ -81,7 +82,7 @@ class EventTail:
         """Yield the complete events logged since the last call, upgraded to the current format.
 
         Raises:
-            UserError: an event has a newer format.
+            UserError: an event has a newer format version.
         """
         if not self._path.exists():
             return
@@ -120,8 +121,8 @@ def drop_last_start(run_folder: Path, earlier_bytes: int | None = None) -> None:
     """Remove the events of workers that started but never began training.
 
     Args:
-        earlier_bytes: the size of the file before this launcher started any workers, if it is
-            known. If none of them began, the file gets exactly that size again.
+        earlier_bytes: the size of the file before this launcher started any workers, if known. If
+            no worker began training, the file is truncated to exactly that size.
     """
     path = run_folder / EVENTS_FILE
     if not path.exists():

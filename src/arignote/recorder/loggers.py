@@ -21,7 +21,7 @@ from arignote.recorder.events import EVENTS_FILE, EventTail
 
 _POLL_SECONDS = 1.0
 _CLOSE_SECONDS = 60.0
-"""How long the end of a run may be delayed until everything is sent."""
+"""How long to wait at the end of a run for the remaining metrics to be sent."""
 _WANDB_EXIT_CODES = {"finished": 0, "stopped": 255}
 """255 is what wandb itself reports after Ctrl-C."""
 _MLFLOW_STATUSES = {"finished": "FINISHED", "stopped": "KILLED"}
@@ -52,7 +52,7 @@ class TensorBoard:
 
     def write(self, step: int, time: float, values: dict[str, float]) -> None:
         if step < self._step:
-            # Some steps were repeated: this lets TensorBoard forget them.
+            # Steps are being repeated, so tell TensorBoard to discard their earlier values.
             session = self._protocol.SessionLog(status=self._protocol.SessionLog.START)
             self._writer.add_event(self._protocol.Event(step=step, session_log=session))
         self._step = step
@@ -66,7 +66,10 @@ class TensorBoard:
 
 
 def _identity(run_folder: Path) -> str:
-    """Return a run ID that is stable across resumes, from the run's name and first logged event."""
+    """Return a run ID that stays the same when the run is resumed.
+
+    The ID is a hash of the run's name and its first logged event.
+    """
     with (run_folder / EVENTS_FILE).open("rb") as events:
         return hashlib.sha256(run_folder.name.encode() + events.readline()).hexdigest()[:16]
 
@@ -170,7 +173,7 @@ def _pass_on(name: str, run_folder: Path, tail: EventTail, ended: threading.Even
                     if target is not None and values:
                         target.write(event["step"], event["time"], values)
                 except Exception as error:
-                    # The server may be back for the next values.
+                    # Keep going, since the server may be reachable again for later values.
                     if not lost:
                         _say(
                             f"failed to send some metrics to {name}, but logging will continue: "

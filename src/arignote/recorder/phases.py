@@ -1,8 +1,8 @@
 """Measure how much time each phase of a step takes.
 
 `start()` starts the clock, and `end(phase)` adds the time since the last call of `start` or `end`
-to `phase`. So the phases always add up to the duration of the step. Since GPUs run asynchronously,
-each call records an event there (`accelerator.DeviceClock`), which is read later without waiting.
+to `phase`, so the phases always add up to the duration of the step. GPUs run asynchronously, so
+each call records a GPU event (`accelerator.DeviceClock`), which is read later without blocking.
 Theano-MPI's recorder has the same two methods and the same four phases.
 """
 
@@ -18,7 +18,7 @@ from typing import Any, Protocol
 from arignote.formats.events import metric_field
 
 PHASES = ("calc", "comm", "sync", "wait")
-"""Computing; communicating; waiting for other workers; waiting for data."""
+"""The phases of a step: computation, communication, waiting for other workers, and data loading."""
 _MOST_PIECES = 32
 
 
@@ -94,7 +94,7 @@ class Recorder:
             self._seconds[phase] += self._last - since
             return
         self._pieces.append((phase, since, self._last))
-        # Asking a GPU for its events takes time, so that is done for several steps together.
+        # Querying GPU events has a cost, so do it for several steps at once.
         if len(self._pieces) >= _MOST_PIECES:
             self._book(wait=False)
 
@@ -180,10 +180,10 @@ class Recorder:
         self.merge([state], 0)
 
     def merge(self, states: Sequence[dict[str, Any]], rank: int) -> None:
-        """Restore this recorder from the saved states of all workers, whose number may differ now.
+        """Restore this recorder from all workers' saved states. The worker count may have changed.
 
-        Each worker gets the mean of the seconds. Worker 0 gets the sum of the counters, so that
-        their sums over all workers stay the same.
+        Each worker gets the mean of the saved timings. Worker 0 gets the sum of the saved counters,
+        so that the totals across all workers stay the same.
         """
         self.steps = int(states[0]["steps"])
         for phase in PHASES:

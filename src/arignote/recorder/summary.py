@@ -21,13 +21,14 @@ def loading_summary(costs: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None
     """Aggregate the workers' data loading statistics, with advice if loading is a bottleneck.
 
     Args:
-        costs: for each worker that does not load its own data: `loaders`, `restarts`, `seconds` by
-            stage (read, decode, augment, copy), `steps`, `step_seconds` and `wait_seconds`.
+        costs: a dict for each worker that does not load its own data, with `loaders`, `restarts`,
+            `seconds` by stage (read, decode, augment, copy), `steps`, `step_seconds` and
+            `wait_seconds`.
 
     Returns:
-        `loaders` per worker, the sums of `restarts` and `seconds`, the number of `workers`, their
-        mean `steps`, `step_seconds` and `wait_seconds`, and `advice`, which is empty if the workers
-        hardly waited; None if `costs` is empty.
+        None if `costs` is empty. Otherwise, a dict with `loaders` per worker, the total `restarts`
+        and `seconds`, the number of `workers`, their mean `steps`, `step_seconds` and
+        `wait_seconds`, and `advice`, which is empty if the workers barely waited for data.
     """
     if not costs:
         return None
@@ -40,7 +41,7 @@ def loading_summary(costs: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None
         stage: sum(each["seconds"][stage] for each in costs) for stage in costs[0]["seconds"]
     }
     busy, advice = sum(seconds.values()), ""
-    # A message to a loader takes about a millisecond.
+    # Allow a millisecond of waiting per step, which is about what a message to a loader takes.
     if busy and wait > max(0.05 * spent, 0.001 * steps):
         stage = max(seconds, key=lambda name: seconds[name])
         # With this many loaders, loading a batch takes as long as training on one.
