@@ -17,7 +17,7 @@ def require_known(version: Any, what: object) -> int:
     """Check that this release can read the stored format `version`, and return it.
 
     Args:
-        what: the file or directory, for the message.
+        what: the file or directory to name in error messages.
 
     Raises:
         UserError: the format is newer than `FORMAT`, or is not a positive integer.

@@ -1,8 +1,9 @@
 """Upgrade checkpoint state that was saved in older formats.
 
-Formats 2 and 3 differ in their settings (`formats.settings`) and in a worker's buffers, which were
-a list and now have names. Only the model knows the names, so `Replica.load_buffer_state` takes
-both. The directories of `arignote.save` exist since format 2 and need no upgrade.
+Formats 2 and 3 differ in their settings (see `formats.settings`) and in a worker's buffers, which
+were stored as a list and are now stored by name. Only the model knows the names, so
+`Replica.load_buffer_state` accepts both forms. The directories that `arignote.save` writes were
+introduced in format 2 and need no upgrade.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ from arignote.formats.settings import version_of
 T = TypeVar("T")
 
 _SAME_ON_ALL = ("old", "velocity", "momentum", "centre")
-"""The vectors of diloco, slowmo and easgd-sync, in the order of their `common_state`."""
+"""The state keys of diloco, slowmo and easgd-sync whose vectors are identical on all workers, in
+the order of `common_state`.
+"""
 _GPT_LAYERS = {
     "attention_norm": "norm1",
     "attention.queries_keys_values": "attn.qkv",
@@ -43,7 +46,7 @@ def upgrade(
         return common, list(workers)
     rule = common["settings"]["run"]["rule"].partition(":")[0]
     workers = [_worker_of_format_1(state, rule) for state in workers]
-    # Each worker stored the vectors that are equal on all of them.
+    # In format 1, every worker stored a copy of the vectors that are identical on all workers.
     vectors = [state["rule"].pop("common") for state in workers]
     return {**_with_shared(common), "rule": vectors[0], "computed_with": {}}, workers
 
@@ -59,7 +62,10 @@ def _worker_of_format_1(state: dict[str, Any], rule: str) -> dict[str, Any]:
 
 
 def _with_shared(state: dict[str, Any]) -> dict[str, Any]:
-    """Add the empty `shared` variable list that format 1 omitted for Theano-MPI-style models."""
+    """Add an empty `shared` list to the optimizer state of a Theano-MPI-style model.
+
+    Format 1 did not store this list of shared variables.
+    """
     if "optimizer" not in state or "kind" in state["optimizer"]:
         return state
     return {**state, "optimizer": {"shared": [], **state["optimizer"]}}
@@ -74,7 +80,7 @@ def _rule_of_format_1(old: dict[str, Any], rule: str) -> dict[str, Any]:
         for key, fields in state["exchange"].items()
     }
     if state["exchange_name"].startswith("pair:"):
-        # The rule `swap` does the work of this route now. It counts its rounds by its steps.
+        # The `swap` rule has replaced this route, and derives its round number from the step count.
         state |= {"exchange": {}, "samples": state.get("samples", 0.0)}
     if rule in ("easgd", "asgd"):
         # Only worker 0 has rows: for each vector, the server's weights, and their mean squares if
@@ -95,8 +101,9 @@ def _rule_of_format_1(old: dict[str, Any], rule: str) -> dict[str, Any]:
 def renamed(weights: Mapping[str, T], names: Collection[str]) -> dict[str, T]:
     """Rename legacy GPT keys in a state dict to match the model's current parameter `names`.
 
-    The layers of gpt-nano and gpt-small had other names in format 1. The model's `names` decide,
-    because users' subclasses of these were renamed too, but not their copies of the old code.
+    The layers of gpt-nano and gpt-small had different names in format 1. A key is renamed only if
+    the model expects the new name. Subclasses of these models do, but copies of the old code do
+    not.
     """
 
     def today(name: str) -> str:
@@ -109,7 +116,7 @@ def renamed(weights: Mapping[str, T], names: Collection[str]) -> dict[str, T]:
 def count_classes(run_folder: Path) -> int:
     """Return the number of classes recorded in a run's checkpoints, or 0 if it is unknown.
 
-    It reads only the header of a file, so that the launcher needs no torch for it.
+    This reads only the safetensors header, so that the launcher does not need to import torch.
     """
     for path in sorted(run_folder.glob("checkpoints/step-*/common.safetensors"), reverse=True):
         try:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 Defaults = dict[str, dict[str, dict[str, Any]]]
-"""Values of options, by family (`rule`), name (`diloco`) and key (`period`)."""
+"""Option values, keyed by plug-in family (`rule`), name (`diloco`) and option (`period`)."""
 
 _ELASTIC = {"alpha": 0.5, "period": 10, "server_decay": 1.0}
 _DILOCO = {"period": 50, "outer_learning_rate": 0.7, "outer_momentum": 0.9}
@@ -20,9 +20,9 @@ _SPLITS = {"train": "", "validation": ""}
 
 OPTIONS: Defaults = {
     "rule": {
-        # The default scheme of format 1 was `gradient`. For every run that could be stored with it,
-        # `auto` chooses the same.
-        # These formats store no link rate, and without one `auto` sends no factors.
+        # The default scheme of format 1 was `gradient`. `auto` makes the same choice for every run
+        # that could be saved in that format.
+        # These formats store no link bandwidth, and without one, `auto` sends no factors.
         "bsp": {
             **dict.fromkeys(("scheme", "sharded", "overlap", "factors"), "auto"),
             "delay": 0,
@@ -76,5 +76,6 @@ SETTINGS: dict[str, Any] = {
     "optimizer.fused": None,
     "schedule.max_scaling": 0.0,
 }
-"""The settings that change the training and may be missing from a stored run, either because its
-release did not have them, or because they were unset, which TOML cannot express."""
+"""Values for settings that affect training but may be missing from a saved run, either because its
+release did not have them or because they were unset, which TOML cannot express.
+"""

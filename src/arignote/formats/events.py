@@ -89,7 +89,7 @@ def upgrade_summary(summary: dict[str, Any], what: object) -> dict[str, Any]:
     """Upgrade the contents of summary.json to the current format.
 
     Raises:
-        UserError: it has a newer format.
+        UserError: the summary has a newer format version.
     """
     require_known(summary.get("format", FORMAT), what)
     loading = summary.get("loading")

@@ -89,7 +89,10 @@ def read_index(folder: Path) -> Index:
 
 
 class Shards:
-    """A split's memory-mapped image shards, indexable as one array of shape (N, size, size, 3)."""
+    """The memory-mapped image shards of a dataset split, indexable like one array.
+
+    The array has the shape (N, size, size, 3).
+    """
 
     ndim = 4
 
@@ -97,7 +100,7 @@ class Shards:
         """Memory-map the shard files without reading any images.
 
         Raises:
-            DataError: there is no image, or a file is missing or has another size.
+            DataError: there are no images, or a file is missing or has the wrong size.
         """
         shards, image = [s for s in split.shards if s.images], (size, size, _CHANNELS)
         if not shards:
@@ -153,7 +156,7 @@ def read_labels(folder: Path, split: SplitIndex, classes: int) -> npt.NDArray[np
     """Read the labels of a split, shape (N,).
 
     Raises:
-        DataError: the file is missing or corrupted, or does not fit the index.
+        DataError: the file is missing or corrupted, or does not match index.json.
     """
     path, count = folder / split.labels.file, sum(shard.images for shard in split.shards)
     if not path.is_file():

@@ -1,7 +1,8 @@
 """Version and upgrade the run settings that are stored in config.toml and in checkpoints.
 
-Since format 3 they have a section `format`, with the `version`, the version of the `data_reader`,
-and the `defaults` of all options that the specs leave out.
+Since format 3, the settings have a `format` section. It records the format `version`, the
+`data_reader` version, and the `defaults` of all options that the user did not set explicitly in
+specs such as `easgd:alpha=0.5`.
 """
 
 from __future__ import annotations
@@ -22,16 +23,16 @@ DATA_READERS = dict.fromkeys(
 a reader produces different samples from the same files, and keep the old behavior as `reader=N`.
 """
 _ALWAYS_STORED = ("launch.grace_seconds", "schedule.reference_batch_size", "recorder.verbose")
-"""Settings that every release saved, and that a handwritten file is unlikely to have all of."""
+"""Settings that every release saved. A handwritten file is unlikely to contain all of them."""
 
 
 class Stored(NamedTuple):
-    """A saved run's settings, upgraded to the current format, and the option defaults it used."""
+    """The upgraded settings of a saved run, and the option defaults at the time it was saved."""
 
     settings: dict[str, Any]
-    """By section and key."""
+    """The settings, keyed by section and then by key."""
     defaults: Defaults
-    """The options that its specs leave out, as they were when the run was stored."""
+    """The values of the options that the run's specs omit, as of the time the run was saved."""
 
 
 def data_reader(spec: object) -> int:
@@ -54,7 +55,7 @@ def version_of(sections: Mapping[str, Any], what: object) -> int:
     """Return the file format version of saved settings.
 
     Raises:
-        UserError: this version cannot read it.
+        UserError: this release cannot read the format.
     """
     if SECTION not in sections:
         return 1 if "loading.normalise" in _flat(sections) else 2
@@ -87,7 +88,7 @@ def upgrade(sections: Mapping[str, Any], what: object, classes: Callable[[], int
     if name in DATA_READERS:
         data = defaults.get("data", {})
         defaults = {**defaults, "data": {**data, name: {"reader": reader, **data.get(name, {})}}}
-    # Whatever is not a section is kept, so that the usual checks reject it.
+    # Keep top-level values that are not sections, so that validation rejects them later.
     upgraded = {n: v for n, v in sections.items() if n != SECTION and not isinstance(v, dict)}
     for name, value in (flat | {k: v for k, v in SETTINGS.items() if k not in flat}).items():
         section, _, key = name.partition(".")
@@ -99,14 +100,14 @@ def upgrade(sections: Mapping[str, Any], what: object, classes: Callable[[], int
 def _from_format_1(flat: dict[str, Any], classes: Callable[[], int]) -> dict[str, Any]:
     flat = respell(flat)[0]
     if flat.get("launch.devices") == []:
-        # It meant the CPU, whereas it now means the GPUs if there are any.
+        # In format 1, an empty list meant the CPU. It now means the GPUs, if there are any.
         flat["launch.devices"] = ["cpu"]
     if flat.get("run.model") == "lsgan-digits" and not str(flat.get("run.rule")).startswith("swap"):
-        # Its generators stayed with their workers under every rule, and now do so only under swap.
+        # In format 1, this model never synchronized its generators. Now only `swap` behaves so.
         flat["run.model"] = "arignote.models.gan:LSGANDigitsCritics"
     data = flat.get("run.data")
     if isinstance(data, str) and data.startswith(("npy:", "idx:")) and (count := classes()):
-        # Classes without samples now give a warning unless they are counted.
+        # Set num_classes, because classes without samples would otherwise cause a warning.
         flat["run.data"] = data if "num_classes=" in data else f"{data},num_classes={count}"
     return flat
 

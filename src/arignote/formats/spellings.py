@@ -10,7 +10,7 @@ from typing import Any
 
 _RENAMED_KEYS = {"loading.normalise": "loading.normalize"}
 _SPEED_ONLY = {"loading.start": ("worker", "mpi_spawn"), "loading.augment": ("loader", "device")}
-"""Settings that never changed a result, with the values that they had."""
+"""Removed settings that affected only performance, with the values that they accepted."""
 
 _LASAGNE = "theanompi.models.lasagne_model_zoo"
 _RENAMED_VALUES = {
@@ -47,7 +47,9 @@ PAIR_EXCHANGES = {
     "pair:fp16": "asa:fp16",
     "pair:bf16": "asa:bf16",
 }
-"""The route `pair` traded vectors. The rule `swap` does that now, and uses only the codec."""
+"""Replacements for the removed `pair` route, which swapped vectors between workers. The `swap` rule
+does this now, and uses only the exchange's codec.
+"""
 
 
 def respell(settings: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
@@ -94,7 +96,10 @@ def _value(key: str, text: str) -> str:
 
 
 def _swap_rule(rule: str) -> str:
-    """Return the `swap` rule that replaces `rule` over the legacy `pair` exchange, or ""."""
+    """Return the `swap` rule that replaces `rule` combined with the legacy `pair` exchange.
+
+    Return an empty string if there is no equivalent.
+    """
     name, _, options = rule.partition(":")
     if name == "swap":
         return rule
