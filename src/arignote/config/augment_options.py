@@ -101,7 +101,8 @@ def parse_augment(text: str) -> Augment:
     """Parse the `train.augment` setting into an augmentation pipeline.
 
     Raises:
-        UserError: a step or an option is unknown, or a step comes twice or does not fit the others.
+        UserError: a step or an option is unknown, or a step is duplicated or conflicts with another
+            step.
     """
     if text == NONE:
         return Augment()

@@ -21,7 +21,7 @@ def parse_data_spec(text: str) -> Spec:
     Spec(name='imagefolder', arguments=('cats, dogs/year=2024',), options={'size': '32'})
 
     Raises:
-        UserError: as `parse_spec`.
+        UserError: `parse_spec` rejects the text.
     """
     name, _, rest = text.partition(":")
     dataset = DATA.load(name) if name in DATA else None
@@ -40,7 +40,7 @@ def _find_path(parts: list[str], keys: Collection[str]) -> tuple[int, int]:
         if "\0" not in parts[0] and os.path.lexists(user_path(",".join(parts[:stop]))):
             return 0, stop
 
-    # The path is a pattern, is on other hosts, or is mistyped.
+    # The path does not exist here: it is a pattern, exists only on other hosts, or is mistyped.
     def is_option(part: str, *, may_be_unknown: bool) -> bool:
         match = _OPTION.fullmatch(part)
         if match is None:
@@ -67,7 +67,9 @@ def reader_of(text: str) -> int:
 
 
 def read_like(text: str, stored: str) -> str:
-    """Copy the file reader version from the `stored` dataset spec to `text`, unless it sets one.
+    """Return the dataset spec `text`, using the same reader version as the `stored` spec.
+
+    A `reader` option in `text` takes precedence.
 
     This makes Arignote read the files in the same way as the saved run did.
     """

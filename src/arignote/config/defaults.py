@@ -56,7 +56,9 @@ def defaults_of(settings: Mapping[str, Any]) -> Defaults:
 
 
 def with_defaults(settings: Mapping[str, Any], stored: Defaults) -> dict[str, Any]:
-    """Return a copy of `settings` that pins every changed option default to its `stored` value.
+    """Return a copy of a saved run's `settings` that keeps the old option defaults in effect.
+
+    Each option whose default has changed is set explicitly to its `stored` value.
 
     Custom classes are never imported, so their stored defaults are always written out.
     """
@@ -70,7 +72,7 @@ def with_defaults(settings: Mapping[str, Any], stored: Defaults) -> dict[str, An
 
 
 def exchange_name_today(name: str, stored: Defaults) -> str:
-    """Rewrite an exchange name from a saved run so that it means the same with today's defaults."""
+    """Return a saved run's exchange name, adding any codec options whose defaults have changed."""
     with suppress(UserError):
         spec = ExchangeSpec(_keep("codec", name, stored))
         if spec.codec in CODECS:
@@ -115,7 +117,7 @@ def _option(key: str, value: Any) -> str:
 
 
 def _keep(family: str, part: str, stored: Defaults) -> str:
-    """Append to one spec string every stored default that differs from the current default."""
+    """Return the spec string `part`, with options added for stored defaults that have changed."""
     try:
         spec = _parse(family, part)
     except UserError:

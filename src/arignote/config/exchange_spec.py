@@ -28,10 +28,10 @@ ALIASES = {
 class ExchangeSpec(TextSpec):
     """An `--exchange` value, such as `asa:topk,k=0.05`: an all-reduce algorithm and a codec.
 
-    `route_type`, `codec_type` and `options` import the route and the codec.
+    Accessing `route_type`, `codec_type` or `options` imports the route or the codec.
 
-        auto                            the best lossless route for where the workers are
-        ROUTE[:CODEC[,key=value...]]    registered ones; without a codec fp32
+        auto                            the best lossless route for the worker placement
+        ROUTE[:CODEC[,key=value...]]    a built-in route and codec; the default codec is fp32
         ROUTE:FILE.py:Class[,...]       a custom codec, or package.module:Class
     """
 

@@ -28,10 +28,14 @@ Layer = dict[str, Any]
 """Settings from one source: section -> key -> value."""
 
 CONFIG_FILE, NEXT_CONFIG_FILE = "config.toml", ".config-next.toml"
-"""Files in a run directory: the settings of the last training, and the settings of workers that are
-starting. The second replaces the first when all workers are ready to train (`EventLog.begin`)."""
+"""The names of two files in a run directory: the settings that were last used for training, and the
+settings of workers that are still starting. The second file replaces the first once all workers are
+ready to train (see `EventLog.begin`).
+"""
 SETTINGS_VARIABLE = "ARIGNOTE_SETTINGS"
-"""Holds `NEXT_CONFIG_FILE` as a JSON string, for hosts that cannot read the run directory."""
+"""The environment variable that passes the contents of `NEXT_CONFIG_FILE`, as a JSON string, to
+hosts that cannot read the run directory.
+"""
 _KEYS = {name: type(section).model_fields for name, section in Settings()}
 """The valid keys of each section."""
 _LAST_KEY = "recorder", "verbose"
@@ -45,7 +49,7 @@ def resolve(layers: Iterable[tuple[str, Layer]]) -> Settings:
     the command line is wrong. Conflicts between keys are reported after the last layer.
 
     Raises:
-        UserError: an unknown section or key, a wrong type, a value out of range.
+        UserError: a section or key is unknown, or a value has the wrong type or is out of range.
     """
     merged: Layer = {}
     for origin, layer in layers:
@@ -86,7 +90,11 @@ def _check_names(layer: Layer, origin: str) -> None:
 
 
 def _elsewhere(key: str) -> str:
-    """Return the `section.key` that uniquely matches `key` by name or initials (`lr`), or ""."""
+    """Return the full `section.key` name that a misplaced or abbreviated `key` refers to.
+
+    `key` may be a name or its initials, such as `lr`. Return "" unless exactly one setting
+    matches.
+    """
     found = [
         f"{section}.{name}"
         for section, names in _KEYS.items()
@@ -144,7 +152,7 @@ def parse_toml(text: str) -> Layer:
     """Parse user-supplied TOML text into a dictionary.
 
     Raises:
-        ValueError: it is not TOML, or Python cannot represent it.
+        ValueError: the text is not valid TOML, or Python cannot represent its values.
     """
     try:
         return tomllib.loads(text)
@@ -158,7 +166,7 @@ def read_file(path: Path) -> Layer:
     """Read settings from a TOML file, upgrading a saved run's settings to the current format.
 
     Raises:
-        UserError: it is missing, cannot be read, or has the wrong format.
+        UserError: the file is missing or unreadable, or has an unsupported format.
     """
     layer = read_toml(path)
     return _upgraded(layer, path) if stored_settings.is_stored(layer) else layer
@@ -173,7 +181,7 @@ def read_toml(path: Path) -> Layer:
     """Read a TOML settings file without upgrading or validating its contents.
 
     Raises:
-        UserError: it is missing, cannot be read, or is not TOML.
+        UserError: the file is missing or unreadable, or is not valid TOML.
     """
     try:
         text = read_text(Path(user_path(str(path))))
@@ -197,7 +205,7 @@ def read_config(run_folder: Path) -> Layer:
     """Read the settings from a run directory and upgrade them to the current format.
 
     Raises:
-        UserError: it is not a run directory, or its config.toml is incomplete or too new.
+        UserError: `run_folder` is not a run directory, or its config.toml is incomplete or too new.
     """
     path = run_folder / CONFIG_FILE
     if not path.is_file():

@@ -15,7 +15,7 @@ from arignote.config.settings import Launch, Settings
 
 _EXCHANGES = (AUTO, "shm:fp32", "asa:fp32")
 _OPTIONS = {"scheme": "weights", "overlap": "on", "factors": "on", "delay": 1}
-"""With these options, bsp does not sum all gradients of a step in one place."""
+"""The `bsp` option values with which a step's gradients are not all summed in one place."""
 
 
 def check_logical(settings: Settings) -> None:

@@ -45,7 +45,7 @@ def _defaults(class_name: str, classes: dict[str, ast.ClassDef], path: Path) -> 
     if node is None:
         return {}
     merged: dict[str, Any] = {}
-    # A file may reuse a name, so that a class seems to derive from itself.
+    # A file may reuse a class name, which makes the class appear to inherit from itself.
     others = {name: other for name, other in classes.items() if name != class_name}
     for base in reversed(node.bases):
         if isinstance(base, ast.Name):

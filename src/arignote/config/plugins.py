@@ -68,7 +68,7 @@ class Registry:
         kind: the kind of plug-in, for error messages.
         table: a header with the names of `Entry`'s fields, then one line per entry. Two or more
             spaces separate the columns.
-        base: the `module:Class` that a user's class must inherit from. If empty, any class will do.
+        base: the `module:Class` that a user's class must inherit from, or "" to allow any class.
         elsewhere: names that are only valid in other contexts, mapped to their error messages.
     """
 
@@ -164,7 +164,7 @@ class ClassSource:
         """Import the file and return the class.
 
         Raises:
-            UserError: a module that it imports is not installed.
+            UserError: the file imports a module that is not installed.
         """
         if self.module:
             return getattr(importlib.import_module(self.module), self.class_name)

@@ -42,11 +42,11 @@ class RuleOptions(Options):
 class RuleSpec(TextSpec):
     """A `--rule` value, such as `easgd:alpha=0.5`: a synchronization rule and its options.
 
-    `type` and `options` import the rule.
+    Accessing `type` or `options` imports the rule.
 
-        NAME[:key=value,...]               registered, such as bsp:scheme=weights
+        NAME[:key=value,...]               a built-in rule, such as bsp:scheme=weights
         FILE.py:Class[:key=value,...]      a custom rule, or package.module:Class
-        INNER/OUTER                        one rule inside hosts, another across, as bsp/diloco
+        INNER/OUTER                        one rule within hosts, another across: bsp/diloco
     """
 
     @cached_property

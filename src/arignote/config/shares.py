@@ -17,7 +17,7 @@ def parse_ratio(text: str, option: str) -> tuple[float, ...]:
     """Parse a comma-separated ratio such as `2,1` into a tuple of numbers.
 
     Raises:
-        UserError: they are not all positive.
+        UserError: the text is not a list of positive numbers.
     """
     try:
         numbers = tuple(float(part) for part in text.split(","))
@@ -31,7 +31,7 @@ def parse_ratio(text: str, option: str) -> tuple[float, ...]:
 
 
 def divide(samples: int, ratio: Sequence[float], least: int = 0) -> tuple[int, ...]:
-    """Split `samples` into integer counts in about the given `ratio`, each at least `least`.
+    """Split `samples` into integer counts according to `ratio`, with a minimum of `least` each.
 
     >>> divide(8, [2, 1]), divide(3, [9, 1, 1], least=1)
     ((5, 3), (1, 1, 1))
@@ -41,7 +41,7 @@ def divide(samples: int, ratio: Sequence[float], least: int = 0) -> tuple[int, .
     counts = [max(least, math.floor(one)) for one in exact]
     ranks = range(len(ratio))
     while sum(counts) < samples:
-        # A tie goes to the larger share, whose worker needs less time for a sample.
+        # Break ties in favor of the larger share, whose worker needs less time per sample.
         counts[max(ranks, key=lambda rank: (exact[rank] - counts[rank], ratio[rank]))] += 1
     while sum(counts) > samples:
         counts[counts.index(max(counts))] -= 1
@@ -49,7 +49,7 @@ def divide(samples: int, ratio: Sequence[float], least: int = 0) -> tuple[int, .
 
 
 def fastest_counts(samples: int, speeds: Sequence[float]) -> tuple[int, ...]:
-    """Split `samples` across workers of the given speeds to minimize the time of the slowest.
+    """Split `samples` across workers with the given speeds so that the step finishes soonest.
 
     Every worker gets at least one sample.
 
@@ -100,7 +100,7 @@ class Shares:
         """Parse a ratio such as `2,1`, and check that it has one number per worker.
 
         Raises:
-            UserError: it does not have a positive number for each worker.
+            UserError: `text` does not contain exactly one positive number per worker.
         """
         ratio = parse_ratio(text, "shares")
         option = option or f"--shares {text}"

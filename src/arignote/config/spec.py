@@ -2,9 +2,9 @@
 
     NAME[:argument][,key=value...]
 
-NAME is registered, or refers to a custom class: `path/to/file.py:Class` or
-`package.module:Class`. The text before the first colon then has a dot, which no registered name
-does, and options follow after a second colon: `my_rule.py:PairMean:period=4`.
+NAME is either a built-in name or a custom class: `path/to/file.py:Class` or `package.module:Class`.
+For a custom class, the text before the first colon contains a dot, which built-in names never do,
+and the options follow a second colon: `my_rule.py:PairMean:period=4`.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ Period = Annotated[int, Field(ge=1, le=10**9)]
 class Options(BaseModel):
     """Base class for the options of a rule, codec or dataset.
 
-    Fields are typed, with their ranges, and have defaults; the docstring below a field is its
-    description in docs/settings.md. They are validated before a process starts.
+    Declare each option as a field with a type, a valid range and a default. The docstring below a
+    field becomes its description in docs/settings.md. Options are validated before any worker
+    starts.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True)
