@@ -30,7 +30,7 @@ from arignote.cli.train import resize, train
 
 _ON_ANY_SYSTEM = ("completion", "plot", "report")
 _NO_ARGUMENTS: Any = getattr(click.exceptions, "NoArgsIsHelpError", ())
-"""Raised since click 8.2; before, click prints the help itself."""
+"""The exception for a missing subcommand since click 8.2. Older versions print the help instead."""
 
 
 @click.group(

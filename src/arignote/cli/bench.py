@@ -269,7 +269,7 @@ def json_report(
     from arignote.launch.script import run_script
 
     load, report = round(os.getloadavg()[0], 2), None
-    # Worker 0 may be on another host, so the report comes through its output.
+    # Worker 0 may be on another host, so read the report from its output.
     with redirect_stdout(io.StringIO()) as printed:
         code = run_script(settings.launch, launched)
     for line in printed.getvalue().splitlines():

@@ -281,7 +281,7 @@ def _try_training(given: dict[str, Any], timeout: float, *, as_json: bool) -> in
         trial, details = self_test.try_training(settings)
     else:
         if settings.hosts or settings.hostfile:
-            # The hosts get the workers of the user's run, which may be more than `lowest`.
+            # Use the worker count of the user's run, which may be higher than `lowest`.
             settings = resolve(layers).launch
         trial, details = over_ssh.try_training(_job(settings, given), timeout_seconds=timeout)
     click.echo(json.dumps(vars(trial), indent=1) if as_json else trial.text())

@@ -139,12 +139,13 @@ def given_layers(
     The pairs are ordered from lowest to highest precedence.
 
     Args:
-        given: values of the options above.
-        named: values of a command's other options, by setting (`train.epochs`); None if not given.
-        saved: the settings of a run that is resumed.
+        given: the values of the shared options that this module defines.
+        named: the values of the command's other options, keyed by setting name (`train.epochs`).
+            Options that were not given are None.
+        saved: the settings of the run that is being resumed, if any.
 
     Raises:
-        UserError: a mistake in one of them.
+        UserError: an option or a setting is invalid.
     """
     from arignote.config.load import nest, parse_set, section_of
     from arignote.launch_common.hosts import launch_section

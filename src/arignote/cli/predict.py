@@ -171,7 +171,10 @@ def predict(
 def _paces(
     text: str | None, per_host: int, sizes: list[int], straggler: float
 ) -> tuple[float, ...]:
-    """Convert `--speeds` to each worker's compute time relative to the fastest, or () if unset."""
+    """Convert `--speeds` to each worker's compute time, relative to the fastest worker.
+
+    Return an empty tuple if the option was not given.
+    """
     if text is None:
         return ()
     speeds = parse_ratio(text, "--speeds")

@@ -44,7 +44,7 @@ def source_of(
     """Open the images in a directory or tar archive, split into training and validation sets.
 
     Raises:
-        UserError: the options do not fit, or there are no such images.
+        UserError: the options do not match the source's layout, or no images were found.
     """
     from arignote.data.sources import open_source
 

@@ -206,7 +206,10 @@ def _may_take_ssh(settings: Launch, given: dict[str, Any]) -> bool:
 
 
 def _lacks_mpi(settings: Launch, words: list[str], variables: dict[str, str]) -> bool:
-    """Return True and print a notice if a host is missing the script or software that MPI needs."""
+    """Return whether any host is missing the script or software that an MPI launch needs.
+
+    If so, tell the user that the workers will be launched over ssh instead.
+    """
     from arignote.launch.flavors.openmpi import OpenMPI
     from arignote.launch.hostcheck import LackError, check_hosts
     from arignote.launch.script import prepare_script
@@ -240,8 +243,7 @@ def ssh_job(
         raise needs_mpi("--spares")
     hosts = named_hosts(settings)
     if given["hosts"]:
-        # Parse the flag again, because the settings do not record which hosts had an explicit
-        # count.
+        # Parse the flag again, since the settings do not record which hosts had an explicit count.
         hosts = merge_hosts(map(parse_host, given["hosts"].split(",")))
     has_total = bool(given["workers"] or given["per_node"])
     has_total |= settings.workers not in (1, sum(host.slots for host in hosts))
@@ -319,7 +321,7 @@ def _check_module(script: str) -> None:
         raise UserError(
             f"-m expects a module name, but {script!r} is a file. Remove -m to run it as a script."
         )
-    # To find a submodule, we would have to run its package.
+    # Check only the top-level name, because finding a submodule would import its package.
     top = script.partition(".")[0]
     if not (top and (PathFinder.find_spec(top, [str(Path.cwd())]) or find_spec(top))):
         raise UserError(

@@ -42,7 +42,7 @@ class SectionedGroup(click.Group):
         self._sections = sections
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        # All sections share one column of names, and leave the margin that click leaves.
+        # Use the same name column width in all sections, and the same margin as click.
         longest = max(map(len, self.commands))
         limit = formatter.width - 6 - longest
         for heading, commands in self._sections.items():

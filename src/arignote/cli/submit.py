@@ -18,7 +18,7 @@ _DECIDED_BY_SLURM = ("spares", "hosts", "hostfile", "resume", "auto_resume", "dr
 """Options of `train` whose values are determined by Slurm or the batch script."""
 _SHARED: list[Any] = [option for option in train.params if option.name not in _DECIDED_BY_SLURM]
 _WRITTEN_OTHERWISE = ("model", "workers", "out")
-"""Options of `train` that the script contains in another form."""
+"""Options of `train` that the batch script passes in a different form."""
 _SPARE_SECONDS = 5
 """The time reserved for the batch script between the end of the run and the job's time limit."""
 _LONGEST_GRACE_SECONDS = 3600

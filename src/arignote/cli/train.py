@@ -156,10 +156,12 @@ def _run_folder(given: dict[str, Any]) -> tuple[Path | None, bool]:
 
 
 def newest_run(*, scripts: bool = False) -> Path:
-    """Return the most recent run in `runs/`, including `arignote run` runs if `scripts` is set.
+    """Return the directory of the most recent run in `runs/`.
+
+    Runs of `arignote run` count only if `scripts` is set.
 
     Raises:
-        UserError: there is none.
+        UserError: there are no runs.
     """
     from arignote.config.load import CONFIG_FILE
     from arignote.recorder.events import EVENTS_FILE
@@ -177,12 +179,12 @@ def settings_of(given: dict[str, Any], resumed: Path | None, *, here: bool = Tru
     """Merge the model's defaults (or a resumed run's settings), config file and command line.
 
     Args:
-        given: the options.
-        resumed: the directory of a run that is resumed.
+        given: the values of the command-line options.
+        resumed: the directory of the run to resume, or None for a new run.
         here: whether the run starts in the current allocation, if there is one.
 
     Raises:
-        UserError: a mistake in the settings.
+        UserError: the settings are invalid.
     """
     from arignote.config.data_spec import read_like
     from arignote.config.load import CONFIG_FILE, nest, read_config, resolve
