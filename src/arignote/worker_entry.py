@@ -30,7 +30,8 @@ def register() -> None:
         detach_trackers()
         note_saves()
         worker.install()
-    # This must follow `worker.install`, which marks a process inside a command as the worker.
+    # This must follow `worker.install`, which identifies the worker if a wrapper command started
+    # it.
     watch_if_launched()
     if torch.distributed.is_available():
         torch_backend.add_to(torch.distributed)

@@ -147,7 +147,7 @@ def batch_norm_over_workers(
         layer.running_mean.lerp_(mean.to(layer.running_mean), rate)
         layer.running_var.lerp_(unbiased.to(layer.running_var), rate)
     if not layer.affine:
-        # Backward needs `normal` as it is, and the next layer may work in place.
+        # Clone, because backward needs `normal` and the next layer may modify it in place.
         return normal.clone()
     shape = _channel_shape(x)
     bias: Tensor | None = layer.bias

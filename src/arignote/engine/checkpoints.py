@@ -149,7 +149,7 @@ class CheckpointStore:
         if not problem:
             digests, owners, origins = zip(*written, strict=True)
             files = {name: digest for own_files in digests for name, digest in own_files.items()}
-            # A training keeps the origin of its first checkpoint.
+            # A run keeps the ID ("origin") that was derived from its first checkpoint.
             origin = next(filter(None, origins), "") or _first_origin(files)
             manifest = {"format": FORMAT, "step": step, "workers": workers, "files": files}
             problem = self._other_trainings(origins)
@@ -165,8 +165,8 @@ class CheckpointStore:
     def _complete(self, hidden: Path, step: int, manifest: Mapping[str, Any]) -> str:
         """Write the manifest and rename the temporary directories to finalize a checkpoint.
 
-        Worker 0 renames first, so another host can have a newer checkpoint only from a part of the
-        run that worker 0's host missed. All ranks must call this.
+        Worker 0 renames first, so another host can only have a newer checkpoint if the run
+        continued without worker 0's host. All ranks must call this.
         """
         final = self.path(step)
         is_first = self.comm.rank == 0
@@ -288,7 +288,7 @@ class CheckpointStore:
         self._prune(newest=step)
 
     def newest_sound(self, after: int, warn: Callable[[str], None]) -> tuple[str | None, list[str]]:
-        """Return the name of the newest valid checkpoint, and an error for each newer, corrupt one.
+        """Return the name of the newest valid checkpoint, and an error for each newer corrupt one.
 
         Only steps later than `after` are considered. If this checkpoint or the best one is missing
         on some hosts, it is copied there and `warn` is called. All ranks must call this.
@@ -328,16 +328,16 @@ class CheckpointStore:
         """Verify a checkpoint once per file system that has it. All ranks must call this.
 
         Returns:
-            For each worker the digest of its manifest, which is empty unless it sees a sound
-            checkpoint; and the first damage that was found.
+            The digest of the manifest that each worker sees (empty unless its checkpoint is valid),
+            and a description of the first corruption found.
         """
         identity = None
         with suppress(OSError):
-            # Unlike the device, these are equal on all clients of a shared file system.
+            # Unlike st_dev, the inode and mtime are equal on all clients of a shared file system.
             status = checkpoint.lstat()
             identity = [status.st_ino, status.st_mtime_ns]
         identities = self.comm.allgather_object(identity, _CHOOSING)
-        # Of the workers that see the same folder, only the first one reads its files.
+        # If several workers see the same directory, only the first one verifies its files.
         checkers = [identities.index(theirs) for theirs in identities]
         digest = problem = refusal = ""
         if identity is not None and checkers[self.comm.rank] == self.comm.rank:

@@ -85,7 +85,8 @@ def _checksum(replica: Replica, part: replaced.Part) -> int:
 
 def _sample(replica: Replica, part: replaced.Part) -> Any:
     values = part.of(replica.parameters)
-    # Other positions could judge a change of few elements differently, and so change a run.
+    # Do not change the stride: sampling other elements could classify a sparse change differently,
+    # and so alter the results of a run.
     return (
         strided_sample(values, (len(values) // 4096) | 1)
         .to("cpu", torch.float64, copy=True)
@@ -137,7 +138,7 @@ class Engine:
         self.all_stop = self.all_stop or result.stop
         self._announce()
         if self.prints and rule.steps == 1 and rule.comm.size > 1:
-            # Only the trainer knows how long its run will be.
+            # A script's run length is unknown. `arignote train` has a more exact check.
             self._warn(defaults_need_long_run(rule.options))
         if self._may_meet and has_met(rule, step_input):
             self._watch_link(replica)
@@ -207,7 +208,7 @@ class Engine:
             self.events.event("warning", message=line)
 
     def consensus(self, replica: Replica) -> AbstractContextManager[None]:
-        """Context manager in which the replica holds the model to validate and checkpoint.
+        """Temporarily load the workers' consensus model, for validation or checkpointing.
 
         All ranks must call this.
         """
@@ -231,7 +232,7 @@ class Engine:
         yield
         replica.collect_parameters()
         changed = [part for part in before if _checksum(replica, part) != before[part]]
-        # As in a script, clipping is a part of the step.
+        # As in user scripts, weight clipping counts as part of the step, not as a replacement.
         changed = [p for p in changed if not replaced.is_clipping(samples[p], _sample(replica, p))]
         Driver(rule).agree(replica, replaced.read(replica.parameters, changed))
 
@@ -255,7 +256,8 @@ class Engine:
         exchange = rule.exchange
         stored_mbit = int(states[0].get("link_mbit", 0))
         # Sending other layers as sufficient factors would change the last bits of the result. With
-        # another number of workers they change anyway, so the stored choice need not be kept.
+        # a different number of workers, those bits change anyway, so the stored choice need not be
+        # kept.
         by_class = same_workers and bool(states[0].get("factors_by_class", True))
         has_other_layers = by_class != exchange.factors_by_class
         exchange.factors_by_class = by_class

@@ -62,7 +62,7 @@ class EventLog:
             self._file.write(event, **values)
 
     def warn(self, message: str) -> None:
-        """Log a warning, and also write it to the event log unless the disk is full."""
+        """Log a warning and record it as an event, if this worker has the event log open."""
         if self._file is not None:
             session_logger.warning(message)
             self._file.write("warning", message=message)
@@ -81,7 +81,7 @@ class EventLog:
             with suppress(FileNotFoundError):
                 (self._folder / NEXT_CONFIG_FILE).replace(self._folder / CONFIG_FILE)
         elif self._run_folder is not None and self.comm.local_rank == 0:
-            # A host with its own disk may have had worker 0 in an earlier part of the run.
+            # Remove a stale summary, in case this host ran worker 0 before the run was resumed.
             with suppress(OSError):
                 (self._run_folder / SUMMARY_FILE).unlink()
         self._last_time = since or time.monotonic()

@@ -1,8 +1,8 @@
 """Inject faults, such as crashes and hangs, into workers for `arignote chaos`.
 
 The environment variable ARIGNOTE_FAULTS points to a directory with the faults of a run as JSON.
-Each happens once, when its worker has reached the given step and calls one of the methods in
-`POINTS`. The worker first creates a file `fault-ID` in that directory, so that the fault is not
+Each fault is injected once, when its worker has reached the given step and calls one of the methods
+in `POINTS`. The worker first creates a file `fault-ID` in that directory, so that the fault is not
 repeated after a restart.
 """
 
@@ -51,10 +51,10 @@ TWO = "two at once"
 """Two workers are killed at the same moment."""
 KINDS = ("kill", TWO, "segfault", "exit", "error", "pause", "hang", "fork server", "mpirun")
 SCRIPT_KINDS = ("kill", TWO, "segfault", "exit", "pause")
-"""A script is not restarted after an error of its own, and sets its own deadline for a hang."""
+"""Faults for user scripts, which do not restart after errors and choose their own timeout."""
 SCRIPT_POINTS = ("exchange", "update", "copy")
 RESIZES = {"leave": -1, "join": 1}
-"""These change the number of workers for good, so only logical workers stay bitwise identical."""
+"""Faults that change the worker count. Results stay bitwise identical only with logical workers."""
 RUN = "run"
 """The name of the run directory inside the fault directory."""
 
@@ -66,7 +66,7 @@ class Fault:
     id: int
     rank: int
     step: int
-    """It happens at the first call after this step."""
+    """The fault is injected at the first matching call after this step."""
     point: str
     """One of `POINTS`."""
     moment: str
@@ -127,7 +127,7 @@ def install() -> None:
             if due.moment == "before":
                 _happen(due)
             elif due.moment == "inside":
-                # The call takes a moment, and most of it does not hold the interpreter's lock.
+                # The call releases the GIL most of the time, so a timer can fire during it.
                 delay = random.Random(due.id).uniform(0, 0.002)
                 threading.Timer(delay, _happen, [due]).start()
             result = method(*arguments, **options)
@@ -171,7 +171,7 @@ def _ask_for_resize(change: int) -> None:
     temporary.replace(folder / RUN / RESIZE_REQUEST)
     if change < 0:
         os.kill(os.getpid(), signal.SIGKILL)
-    # Even the shortest run must not end before its launcher has looked.
+    # Give the launcher time to see the request, even in a very short run.
     time.sleep(0.2)
 
 
@@ -195,7 +195,7 @@ def _happen(fault: Fault) -> None:
         os.kill(pid, signal.SIGSTOP)
     elif fault.kind == "fork server":
         os.kill(os.getppid(), signal.SIGKILL)
-        # This worker dies with it, but not at once.
+        # This worker dies with the fork server, but not immediately.
         time.sleep(5)
     elif fault.kind == "mpirun":
         # The two processes of the fork server are between this worker and `arignote chaos`.

@@ -1,9 +1,10 @@
 """Warn when a run is too short for its DiLoCo or SparseLoCo synchronization settings.
 
-Their defaults come from papers that train for many thousands of steps. In a short run they may
-end worse than one worker alone, and a shorter period with the same momentum ends worse still. The
-numbers here come from small language models with AdamW, in runs of 100 to 5,000 steps. The
-message of commit 0cb96afc has their losses, and tests/engine/test_few_rounds.py pins the advice.
+Their defaults come from papers that train for many thousands of steps. A short run with those
+defaults may reach a higher loss than a single worker, and shortening the period without lowering
+the momentum makes it worse. The numbers here come from small language models with AdamW, in runs of
+100 to 5,000 steps. The message of commit 0cb96afc has their losses, and
+tests/engine/test_few_rounds.py pins the advice.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def _least_steps(options: DiLoCoOptions | SparseLoCoOptions) -> int:
     """Return the minimum number of training steps for which these options work well."""
     if isinstance(options, SparseLoCoOptions):
         return 200 * options.period
-    # The momentum remembers this many rounds, and makes the outer step as many times longer.
+    # Momentum averages over this many rounds, and scales the outer step by the same factor.
     memory = 1 / (1 - options.outer_momentum)
     if options.period >= _LONG_PERIOD:
         return round(2.5 * memory * options.period)
@@ -49,14 +50,14 @@ def values_for(options: RuleOptions, steps: int) -> str:
         return ""
     if not _LEAST_STEPS <= steps < _least_steps(options):
         return ""
-    # Still shorter periods cost bytes, and gave no better loss.
+    # Even shorter periods send more data, and did not improve the loss.
     if isinstance(options, SparseLoCoOptions):
         period = max(4, steps // 400)
     else:
         period = max(10, steps // 100)
     period = min(period, steps // 10)
     if isinstance(options, StreamingDiLoCoOptions):
-        # Its options require a step for each fragment, and a period that is longer than the delay.
+        # Streaming DiLoCo needs one step per fragment, and a period longer than the delay.
         period = max(period, options.fragments, options.delay + 1)
     values = []
     if period < options.period:

@@ -68,7 +68,7 @@ class LogicalWorkers:
         self._in_model: int | None = None
         """The logical worker whose buffers are in the model, and are newer than its state."""
         self._agreed: Buffers | None = None
-        """Within `consensus`, the buffers that every turn begins with."""
+        """Inside `consensus`, the averaged buffers that every logical worker starts from."""
         self._results: list[list[float]] = []
         """The samples, loss, error and seconds of each held logical worker in this step."""
         self._seconds: deque[list[float]] = deque(maxlen=_MEASURED_STEPS)
@@ -168,7 +168,7 @@ class LogicalWorkers:
     def compute(self, gradient: Callable[[int], StepInput], samples: int) -> StepInput:
         """Sum the gradients of the local logical workers, for a global batch of `samples`."""
         recorder = self._recorder
-        # Each turn needs its own sums, so those of earlier steps are set aside meanwhile.
+        # Each turn needs separate sums, so set aside the recorder's sums from earlier steps.
         earlier = recorder.take_train_sums()
 
         def turn(worker: int) -> list[float]:
@@ -202,7 +202,7 @@ class LogicalWorkers:
             # These are the sums of all processes, so only one of them may record them.
             self._recorder.add_train_sums(sums)
         if min(samples) == max(samples):
-            # The times of the turns are only comparable if all have as many samples.
+            # Timings are only comparable if all logical workers had the same batch size.
             self._seconds.append(
                 [
                     math.fsum(seconds[worker] for worker in held) / len(held)
@@ -290,7 +290,7 @@ class LogicalWorkers:
         """
         found = {worker: state for each in states for worker, state in each.items()}
         counts = self._comm.allgather_object(len(found), "loading the logical workers")
-        # If each process has loaded only its own states, it goes on holding those logical workers.
+        # If each process loaded only its own states, keep the saved assignment of logical workers.
         if sum(counts) == self.count:
             self._assign(counts)
         self._states = {worker: found[worker] for worker in self.held}

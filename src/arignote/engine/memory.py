@@ -1,8 +1,8 @@
 """Keep in-memory snapshots of the training state, so that a worker crash loses little progress.
 
-The fork server of a host holds two files in memory for each worker, and its workers inherit them.
-A worker writes its state to the two in turn, and empties the older one once the newer is complete
-on all workers. So one state is always complete, no matter which worker dies.
+Each host's fork server holds two in-memory files per worker, which the workers inherit. A worker
+alternates between its two files, and truncates the older one once the newer snapshot is complete on
+all workers. One snapshot is therefore always complete, no matter which worker dies.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from arignote.engine.state_files import load_state, save_state, write_state
 _SHARE = 0.008
 """The fraction of training time spent writing snapshots. With indirect costs it is about 1%."""
 _FIRST_STEPS = 10
-"""Steps between the first copy and the second. How long a step takes is only known afterwards."""
+"""The number of steps between the first two snapshots, while the step time is still unknown."""
 _TAG = 4
 _MESSAGE_BYTES = 1 << 30
 _files: dict[int, Sequence[int]] = {}
@@ -91,7 +91,7 @@ class MemoryStore:
     by a worker on the next host, called its keeper, so that it survives the loss of a host.
 
     Args:
-        store: where to write a checkpoint of what the other hosts hold, if one is lost.
+        store: where to save a checkpoint from the remaining snapshots if a host is lost.
         replaceable: whether these workers can be restarted. If not, nothing is written.
         recover: whether to resume from a snapshot left by earlier workers. If not, it is discarded.
 
@@ -99,8 +99,8 @@ class MemoryStore:
         first: the first worker of this host.
         due: the step after which to write the next state, or sys.maxsize for never.
         found: the newest state that is complete on all workers; None if there is none.
-        found_at: its step.
-        saved: whether a checkpoint was written instead, from what the hosts hold together.
+        found_at: the step of `found`.
+        saved: whether a checkpoint was assembled from the hosts' snapshots instead.
     """
 
     def __init__(self, store: CheckpointStore, *, replaceable: bool, recover: bool) -> None:
@@ -121,7 +121,7 @@ class MemoryStore:
         self._turn = 0
         """The index of the file to write next."""
         self._last: tuple[int, float] | None = None
-        """The step and the time of the last copy."""
+        """The step and the time of the last snapshot."""
         self.found_at = 0
         self.found: State | None = None
         self.saved = False
@@ -129,8 +129,8 @@ class MemoryStore:
             self.found = self._find()
             if self.found is None:
                 self.saved = self._save_together(store)
-        # A state of an earlier attempt could be taken for one of this attempt at the same step.
-        # So only the state from which this attempt continues is kept.
+        # A snapshot from an earlier attempt could be mistaken for one from this attempt at the same
+        # step, so keep only the snapshot that this attempt resumes from.
         stale = [self._files[self._turn]] if self.found else self._files
         for file in stale:
             os.truncate(file, 0)
@@ -176,18 +176,18 @@ class MemoryStore:
         elif self._last is None:
             self.due = step + _FIRST_STEPS
         else:
-            # The next copy is due when this one has become the share `_SHARE` of the time.
+            # Space the snapshots so that they take the fraction `_SHARE` of the run time.
             seconds_between = max(spent_by_all) / _SHARE
             step_seconds = max(*per_step_by_all, 1e-6)
             self.due = step + math.ceil(seconds_between / step_seconds)
         self._turn = 1 - self._turn
         self._last = step, time.perf_counter()
         if problem:
-            # No more copies will follow, so both files give their memory back.
+            # Snapshots are now disabled, so free the memory of both files.
             for file in self._files:
                 os.truncate(file, 0)
         else:
-            # Only now is the new one complete on all workers.
+            # The all-gather confirmed that all workers have the new snapshot, so drop the old one.
             os.truncate(old, 0)
         return problem
 
@@ -209,7 +209,7 @@ class MemoryStore:
         for rank, peer in enumerate(self._comm.peers):
             needed[peer.host] += writing[rank]
         for rank, keeper in self._keepers.items():
-            # The keeper receives it, and then writes it.
+            # The keeper holds each backup twice: in the receive buffer and in its file.
             needed[self._comm.peers[keeper].host] += 2 * own_parts[rank]
         for peer, left in zip(self._comm.peers, free, strict=True):
             if needed[peer.host] > left:
@@ -220,7 +220,7 @@ class MemoryStore:
         return ""
 
     def _exchange_own(self, own: Any) -> dict[int, torch.Tensor]:
-        """Back up this worker's state on another host, and return the backups received in turn."""
+        """Send this worker's state to another host as a backup, and return the backups received."""
         assert self._keeper is not None
         what = "copying the state to another host"
         file = io.BytesIO()
@@ -247,7 +247,7 @@ class MemoryStore:
         """Return the newest snapshot that is complete on all workers, or None if there is none."""
         own = _copies(self._comm.rank)
         first = own if self.first == self._comm.rank else _copies(self.first)
-        # A step is usable if this host has both parts of it, from as many workers as there are now.
+        # A snapshot is usable if its shared and per-worker state exist and the world size matches.
         here = []
         for step in sorted(own.keys() & first.keys()):
             common = first[step][1].state.common
@@ -260,19 +260,19 @@ class MemoryStore:
         step = max(complete)
         self.found_at = step
         turn, copy = own[step]
-        # The next copy must not overwrite the only complete one.
+        # The next snapshot must not overwrite the only complete one.
         self._turn = 1 - turn
         return first[step][1].state._replace(own_part=copy.state.own_part)
 
     def _save_together(self, store: CheckpointStore) -> bool:
-        """Write a checkpoint from the newest snapshot that the hosts can assemble between them.
+        """Assemble the newest complete snapshot from all hosts, and save it as a checkpoint.
 
         Return whether it was saved. A snapshot is skipped unless it is newer than all checkpoints.
         """
         held: dict[int, dict[str, Any]] = {}
         """The content of the checkpoint files that this worker can write, by step and file name."""
         places: dict[int, list[Any]] = {}
-        """The number of workers, and the folder and number of the checkpoint, by step."""
+        """The number of workers, and the checkpoint's directory and number, by step."""
         if self.first == self._comm.rank:
             held, places = _held_on_host()
         mine = [[step, sorted(files), places.get(step)] for step, files in held.items()]
@@ -313,7 +313,10 @@ class MemoryStore:
 
 
 def _held_on_host() -> tuple[dict[int, dict[str, Any]], dict[int, list[Any]]]:
-    """Return the checkpoint files in this host's snapshots, and their destinations, by step."""
+    """Return the contents of this host's snapshots as checkpoint files, and where to save them.
+
+    Both results are keyed by step. A destination is (worker count, directory, checkpoint number).
+    """
     held: dict[int, dict[str, Any]] = {}
     places: dict[int, list[Any]] = {}
     for rank in _files:

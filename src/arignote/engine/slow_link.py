@@ -56,7 +56,10 @@ class Finding(NamedTuple):
 
 
 def typical(by_worker: Sequence[Sequence[Interval]], per_host: int) -> Finding:
-    """Return the interval with the median wait fraction, to ignore outliers such as validation."""
+    """Summarize the interval in which the workers spent the median fraction of time waiting.
+
+    Taking the median ignores outliers, such as intervals that include validation.
+    """
     findings = []
     for intervals in zip(*by_worker, strict=True):
         # An interval that took no time gets a share of 0, instead of a division by zero.
@@ -92,8 +95,8 @@ class LinkWatch:
         All ranks must call this.
 
         Args:
-            option_form: how this user chooses a rule, with `{}` for its name. For a script that
-                can have the rule auto, it is how to choose that one.
+            option_form: how this user chooses a rule, with `{}` for its name. If the script
+                supports the `auto` rule, this is the option that selects `auto`.
         """
         if self._has_found:
             return ""
@@ -118,10 +121,11 @@ class LinkWatch:
 
     def _note(self, rule: Rule) -> None:
         calc, comm, sync, wait = (rule.recorder.seconds[phase] for phase in PHASES)
-        # The control flags of bsp may queue behind the gradients. Before a round, the link is idle.
+        # With bsp, control messages may queue behind the gradients, so `sync` time counts too. With
+        # periodic rules, the network is idle before each synchronization.
         held = comm + sync if isinstance(rule, BSP) else comm
         now = Interval(calc + comm + sync + wait, calc + wait, held, rule.recorder.wire_bytes)
-        # The first interval is left out, because it warms up.
+        # Skip the first interval, which includes warm-up.
         if self._before is not None:
             interval = Interval(*(a - b for a, b in zip(now, self._before, strict=True)))
             self._intervals.append(interval)
@@ -141,7 +145,8 @@ def _bytes_explain(finding: Finding, rule: Rule) -> bool:
     All ranks must call this.
     """
     megabits = 8e-6 * finding.wire_bytes / rule.comm.host_count
-    # The link is the problem at this rate or below. The rate of a run is known only roughly.
+    # The network is the bottleneck at or below this bandwidth. Compare coarsely, because the
+    # measured bandwidth is approximate.
     critical_mbit = megabits / (_MOSTLY * finding.seconds)
     return coarse(find_link_rate(rule.comm).mbit) <= coarse(critical_mbit)
 
@@ -151,7 +156,7 @@ def _advice(finding: Finding, rule: Rule, per_host: int, option_form: str) -> st
     suggestion = "trickle" if per_host == 1 else "bsp/trickle"
     option = option_form.format(suggestion)
     is_auto = option == option_form
-    # The rule auto takes no other exchange at all.
+    # The `auto` rule only works with the `auto` exchange.
     has_exchange = is_auto and os.environ.get(EXCHANGE_VARIABLE, AUTO) not in ("", AUTO)
     if has_exchange or not rule.exchange.codec.lossless:
         option += " with the exchange auto"

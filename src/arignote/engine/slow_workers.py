@@ -1,7 +1,7 @@
 """Detect workers that run at different speeds, and suggest an uneven batch split (`--shares`).
 
-Each worker times its first steps without its waits, and sends worker 0 one short message. Nobody
-waits for that message, so it does not disturb a rule whose workers never wait for each other.
+Each worker times its first steps, excluding communication, and sends one short message to worker 0.
+The message is non-blocking, so it adds no synchronization between the workers.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ class SpeedReport(NamedTuple):
     """The model's parameter count, used to discard late reports about an earlier model."""
     batch: float
     step_seconds: float
-    """The median length of a step, with its waits."""
+    """The median step time, including time spent waiting."""
     quick: float
     usual: float
     slow: float
-    """The quartiles of the seconds in which it loaded data and computed."""
+    """`quick`, `usual` and `slow` are the quartiles of the loading and compute time per step."""
 
 
 def advice(reports: Sequence[SpeedReport], option: Callable[[str], str]) -> str:
@@ -88,7 +88,7 @@ class SpeedWatch:
         self._watched_seconds = 0.0
         self._reports: dict[int, SpeedReport] = {}
         self._notes = Notes(comm, Topic.SPEED)
-        # Workers that take turns on the same cores have no speeds of their own.
+        # If workers share CPU cores, their individual speeds are meaningless.
         self._is_done = comm.size == 1 or comm.oversubscribed
 
     def after_step(self, samples: float) -> str:

@@ -13,12 +13,12 @@ from arignote.engine.checkpoints import COMMON, WEIGHTS, CheckpointStore
 from arignote.engine.memory import State
 
 MEMORY = "memory"
-"""The name of a state that comes from memory."""
+"""The value of `Saved.name` for an in-memory snapshot."""
 
 
 @dataclass
 class Saved:
-    """A saved training state as loaded by one worker, possibly from a different world size."""
+    """One worker's view of a checkpoint or snapshot, which may be from a different world size."""
 
     name: str
     read_weights: Callable[[], Any]
@@ -55,7 +55,7 @@ def newest_state(
     Raises:
         CheckpointError: all states are damaged; also see `CheckpointStore.newest_sound`.
     """
-    # A checkpoint only counts if it is newer than the copy in memory.
+    # Use a checkpoint only if it is newer than the in-memory snapshot.
     after = -1 if copy is None else copied_after
     name, problems = store.newest_sound(after, warn)
     if name is None and copy is None and problems:

@@ -1,8 +1,8 @@
 """Serialize training state to and from a single safetensors file, with checksums.
 
-A state is nested dicts, lists, tuples, plain values and tensors. Its tensors are stored as
-safetensors, the structure around them as JSON in the file's metadata, with a checksum for the
-copies in memory, which have no manifest. Nothing is pickled.
+A state is nested dicts, lists, tuples, plain values and tensors. The tensors are stored as
+safetensors, and the structure around them as JSON in the file's metadata. The metadata also has a
+checksum, because in-memory snapshots have no manifest. Nothing is pickled.
 """
 
 from __future__ import annotations

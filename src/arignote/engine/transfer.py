@@ -32,7 +32,7 @@ class _FileCopy:
     chain: list[int]
     """The rank that has the file, followed by the ranks that need it."""
     path: Path | None
-    """Where this worker reads and writes its pieces; None if it is not in the chain."""
+    """The file in which this worker reads and writes chunks; None if it is not in the chain."""
 
     @property
     def pieces(self) -> int:
@@ -75,7 +75,7 @@ class _Transfer:
             with self._noting_failure():
                 incoming[name].parent.mkdir(parents=True, exist_ok=True)
                 incoming[name].touch()
-        # The last piece leaves in turn `pieces`, and takes one more turn for each further link.
+        # The source needs `pieces` rounds to send a file, and each further hop adds one round.
         turns = max((one.pieces + len(one.chain) - 2 for one in copies.values()), default=0)
         for turn in range(turns):
             self._pass_on(list(copies.values()), turn)
@@ -104,14 +104,14 @@ class _Transfer:
         for name, path in offers.items():
             with self._noting_failure():
                 if path.is_file():
-                    # On a shared file system, others see a growing file whole only after this.
+                    # On a shared file system, other hosts see appended data only after a flush.
                     flush(path)
                     sizes[name] = path.stat().st_size
         every = comm.allgather_object([sizes, list(incoming)], _WHAT)
         wanted = [set(names) for _, names in every]
         copies = {}
         for source, (offered, _) in enumerate(every):
-            # Each chain begins behind its source, so that all links carry a share.
+            # Start each chain at the rank after its source, to spread the load over all links.
             others = [*range(source + 1, comm.size), *range(source)]
             for name, size in offered.items():
                 if targets := [rank for rank in others if name in wanted[rank]]:
@@ -129,7 +129,7 @@ class _Transfer:
             if copy.path is None:
                 continue
             place = copy.chain.index(comm.rank)
-            # Each worker is one piece behind the one before it in the chain.
+            # Each worker is one chunk behind the one before it in the chain.
             outgoing = turn - place
             arriving = turn - place + 1
             if place > 0 and 0 <= arriving < copy.pieces:
@@ -162,7 +162,7 @@ class _Transfer:
 
 
 def _put_in_place(received: Path, target: Path) -> None:
-    # The target may be the very file that was sent, to which its writer goes on appending.
+    # On a shared file system, the target may be the source file, which is still being appended to.
     if target.is_file() and file_sha256(target) == file_sha256(received):
         return
     flush(received)

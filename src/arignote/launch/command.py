@@ -112,8 +112,8 @@ def prepare(
     on_one_host = not hosts or (len(hosts) == 1 and is_here(hosts[0].name))
     if on_one_host and placement.processes > 1:
         _check_shared_memory()
-    # Workers on GPUs bind themselves near their GPU (comm/location.py). Containers with a quota
-    # share their cores, and would all bind to the first ones.
+    # Workers on GPUs bind themselves near their GPU (comm/location.py). Containers with a CPU quota
+    # share the host's cores, and would all bind to the same ones.
     can_bind = not (any_accelerator(devices_here(settings)) or placement.has_quota)
     job = Job(
         program=found.program,
@@ -168,7 +168,7 @@ def worker_environment(placement: Placement) -> dict[str, str]:
         "MKL_NUM_THREADS": threads,
         # Avoids a harmless message of Open MPI 5.0.
         "OMPI_MCA_osc": "^ucx",
-        # Open MPI's handler of SIGSEGV and the like prints a stack, and may hang while it does.
+        # Disable Open MPI's crash handler, which may hang while it prints a stack trace.
         "OMPI_MCA_opal_signal": os.environ.get("OMPI_MCA_opal_signal", ""),  # noqa: SIM112
     }
 

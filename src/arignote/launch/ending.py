@@ -22,11 +22,11 @@ from arignote.recorder.summary import Summary, read_summary
 def conclude(outcome: Outcome, run_folder: Path, settings: Launch) -> int:
     """Report how a training run ended, and return the exit code."""
     report = outcome.report
-    # After a stop signal, a lost worker is to be expected, but no other error.
+    # After a stop signal, ignore a lost-worker error but still raise any other error.
     lost = report is not None and report.expected and report.exit_code == 1
     if report is not None and not (outcome.asked_to_stop and lost):
         raise_report(outcome)
-    # If the workers never began, the summary is that of an earlier part of the run.
+    # If the workers never began training, any summary dates from before the resume.
     summary = read_summary(run_folder) if has_begun(run_folder) else None
     resume = _resume_hint(run_folder)
     if summary is not None and summary.status == "finished" and summary.not_saved:

@@ -55,7 +55,7 @@ class HostFacts(BaseModel):
     has_gpu: bool = False
     """Whether the host has a GPU, even if no driver is installed."""
     gpu_problem: str = ""
-    """Why torch cannot use a GPU; empty if it can, or was not asked."""
+    """Why torch cannot use a GPU. Empty if it can, or if this was not checked."""
     executable: str = ""
     memory_gib: float = 0.0
     addresses: dict[str, list[str]] = {}
@@ -149,7 +149,7 @@ def run_child(
         try:
             out, err = child.communicate(timeout=timeout_seconds)
         except subprocess.TimeoutExpired:
-            # mpirun ends its workers on other hosts too.
+            # Unlike SIGKILL, SIGTERM lets mpirun stop its workers on other hosts too.
             child.terminate()
             return f"unusable (no answer within {timeout_seconds:g} s)"
     if child.returncode == 0:

@@ -112,7 +112,7 @@ def _dial(source: str, target: str, port: int, word: str) -> str:
 
 
 def _say(value: Any) -> None:
-    # A shell's greeting may have left a line unfinished.
+    # Start a new line, in case the remote shell's login output did not end with one.
     sys.stdout.write(f"\n{json.dumps({'answer': value})}\n")
     sys.stdout.flush()
 

@@ -66,7 +66,7 @@ class HostSetup:
     variables: dict[str, dict[str, str]] = field(default_factory=dict)
     """The workers' environment variables, by hostname."""
     folders: dict[str, str] = field(default_factory=dict)
-    """The workers' working directory on each host. Empty if all hosts have the launcher's."""
+    """The working directory on each host. Empty if the launcher's directory is used everywhere."""
     daemons: tuple[IPv4Interface, ...] = ()
     """The addresses on which the MPI launcher (first) and its daemons communicate."""
     chosen: str = ""

@@ -46,7 +46,7 @@ def ask_hosts(
     """Query the hosts in parallel, and return each host's configuration or an error message.
 
     Args:
-        environment: the variables that workers there will have.
+        environment: the environment variables that the workers on those hosts will have.
         with_torch: also check torch, and look up the routes to the other hosts.
         needed: the paths that a worker must find.
     """
@@ -72,7 +72,7 @@ def ask_hosts(
         except OSError as error:
             return f"cannot connect to {host} ({error}). Install an ssh client."
         for line in done.stdout.splitlines():
-            # A shell's greeting may come first.
+            # Skip anything that the remote shell prints at login.
             if line.startswith("{"):
                 try:
                     return HostFacts.model_validate_json(line)
@@ -150,7 +150,7 @@ def with_first_host_at(folder: Path, settings: Launch) -> Launch:
     kept, because floating-point rounding may depend on it.
     """
     names = _hosts_to_ask(settings) if settings.check_hosts else []
-    # A list of devices belongs to the order that the user has given.
+    # A per-worker device list depends on the order in which the user listed the hosts.
     can_move = not settings.devices or same_for_all(settings.devices)
     if not (names and can_move) or is_here(names[0]) or not any(map(is_here, names)):
         return settings

@@ -71,7 +71,7 @@ def slow_links(rates: Mapping[tuple[str, str], float]) -> Iterator[str]:
 
     `rates` holds the bandwidth of each link's slower direction.
     """
-    # Hosts are judged by their best links, as one slow host of three slows two links of three.
+    # Rate each host by its fastest link, since a slow peer also slows a healthy host's link.
     best: dict[str, float] = {}
     for pair, rate in rates.items():
         best |= {host: max(best.get(host, 0), rate) for host in pair}

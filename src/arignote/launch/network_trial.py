@@ -53,7 +53,7 @@ class Probed:
     word: str
     interfaces: list[Interface]
     settings: list[str]
-    """The user's settings there that choose an interface."""
+    """The user's settings on this host that select a network interface."""
     folder: str
     """The launcher's working directory if it exists on the host, or else a substitute."""
     has_card: bool
@@ -103,7 +103,7 @@ class Probes:
         """
         candidates = sorted(self._candidates(hosts), key=_merit, reverse=True)
         problems = []
-        # Those that fail may take seconds, so they are tried together.
+        # A failure may take seconds, so try the best candidate first and then the rest at once.
         for some in (candidates[:1], candidates[1:]):
             for candidate, problem in zip(some, self._try(hosts, some), strict=True):
                 if not problem:
@@ -156,7 +156,7 @@ def _merit(candidate: Candidate) -> tuple[int, bool]:
 
 def _next_answer(process: subprocess.Popen[str]) -> Any:
     for line in process.stdout or ():
-        # A shell's greeting may come first.
+        # Skip anything that the remote shell prints at login.
         if line.startswith('{"answer"'):
             return json.loads(line)["answer"]
     raise NoAnswerError
@@ -169,11 +169,11 @@ def probes_on(
     """Start a network probe on each host, and stop the probes when the context exits.
 
     Args:
-        environment: the variables that workers there will have.
+        environment: the environment variables that the workers on those hosts will have.
         command: MPI's launcher, and the user's arguments for it.
 
     Raises:
-        NoAnswerError: a probe has ended, or the trial has taken too long.
+        NoAnswerError: a probe exited, or the network test timed out.
     """
     with ExitStack() as stack:
         processes = {host: stack.enter_context(_started(host)) for host in hosts}

@@ -32,10 +32,10 @@ class Outcome:
     taken_over: bool = False
     """Whether a DDP module has trained with the rule of `arignote run --rule`."""
     weights_agree: bool | None = None
-    """Whether a script has ended with equal weights, if it has exchanged its tensors itself."""
+    """Whether the workers' final weights match. None unless the script exchanged tensors itself."""
     divided: bool = False
     """Whether `--shares` has changed how the script's batches are split among the workers."""
     joined: bool = False
     """Whether all workers had joined, in which case the event log lists them."""
     ended_at: float = 0.0
-    """When the first process was seen to have ended, in seconds since 1970."""
+    """The Unix time at which the MPI launcher exited or the supervisor began to terminate it."""

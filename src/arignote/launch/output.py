@@ -81,14 +81,14 @@ class Output:
                 self._screen.line(line, error=True)
         has_cause = by_script or outcome.report is not None or outcome.death is not None
         if outcome.exit_code and not (has_cause or outcome.asked_to_stop or outcome.overdue):
-            # An unknown message is better than none.
+            # No cause was identified, so show the launcher's raw messages.
             for line in self.noise:
                 self._screen.line(line, error=True)
 
     def _release(self, lines: list[str], error: bool) -> list[str]:
         """Store the buffered lines if they are a launcher message, and display them otherwise.
 
-        Returns the last line if it may begin a message.
+        If the last line could start a new launcher message, it is returned to stay buffered.
         """
         if self._flavor.is_noise(lines):
             self.noise += lines

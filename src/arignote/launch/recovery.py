@@ -61,7 +61,7 @@ class ForkServer:
             try:
                 self._process = start_server(self._name, self._environment, lasts=True)
             except OSError:
-                return None  # A stub has started one, because ours had died.
+                return None  # Our server died, and a stub has already started a new one.
         return self._process.pid
 
     def _ensure_step(self, launched: Launched) -> bool:
@@ -84,7 +84,7 @@ class ForkServer:
         """Stop the fork servers."""
         if self._srun is not None:
             try:
-                # This closes its stdin, and so ends it on all nodes.
+                # This closes srun's stdin, which stops the fork servers on all nodes.
                 self._srun.communicate(timeout=_ENDING_SECONDS)
             except subprocess.TimeoutExpired:
                 with self._srun:
@@ -129,7 +129,7 @@ class Recovery(ABC):
 
     is_script = False
     recovers = False
-    """Whether earlier workers have trained, and so may have left a state in memory."""
+    """Whether earlier workers have trained, and so may have left an in-memory snapshot."""
 
     def __init__(
         self,
@@ -142,7 +142,7 @@ class Recovery(ABC):
         self.settings, self._screen, self._folder, self._asked = settings, screen, folder, asked
         self._restarts_left, self.why = restarts, ""
         self._ended_at = 0.0
-        """When the last workers that trained ended."""
+        """The time at which the most recent attempt that began training ended."""
         self._setup, self._needs_trial = NO_ANSWER, True
 
     def run(self, launched: Launched, name: str) -> Outcome:
@@ -177,7 +177,7 @@ class Recovery(ABC):
         if self._needs_trial:
             self._setup = find_setup(self.settings, launched) or self._setup
             if self._setup.problem:
-                # The user may have opened those ports that MPI is set to use.
+                # Only warn, since the user may have opened just the ports that MPI is set to use.
                 self._screen.line(f"arignote: warning: {self._setup.problem}", error=True)
         return self._setup.given_to(launched)
 
@@ -195,12 +195,12 @@ class Recovery(ABC):
             return False
         self._restarts_left -= 1
         self.why = reason(outcome, None if self.is_script else self._folder, self.settings)
-        # If we know which signal killed a worker, its host still answers.
+        # If we know which signal killed a worker, its host must still be reachable.
         if outcome.death is None or not outcome.death.signal:
             try:
                 self.settings = without_lost_hosts(self.settings)
             except ArignoteError:
-                # A script has few restarts, and the host may be back for one of them.
+                # A script's restarts are limited, so keep trying in case the host comes back.
                 if not self.is_script:
                     raise
         if self._folder is not None:

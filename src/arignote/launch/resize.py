@@ -75,7 +75,7 @@ def _read(path: Path, kind: type[M]) -> M | None:
 def _write_temporary(path: Path, content: BaseModel) -> Path:
     """Write `content` to a temporary file next to `path`, ready for an atomic rename."""
     temporary = path.with_name(f"{path.name}.{uuid.uuid4().hex}")
-    # Whatever the umask is, nobody else may change what this user asks for.
+    # Regardless of the umask, other users must not be able to modify the request.
     temporary.touch(mode=0o644)
     temporary.write_text(content.model_dump_json(), encoding="utf-8")
     return temporary
@@ -85,7 +85,7 @@ def _may_resize(owner: int, run_folder: Path) -> bool:
     """Return whether the owner of a request is this user or root."""
     if owner in (0, os.geteuid()):
         return True
-    # Some file systems show another owner for this user's files, as NFS does for root's.
+    # Some file systems remap the owner of this user's files, as NFS does for root.
     with suppress(OSError), tempfile.TemporaryFile(dir=run_folder) as own:
         return owner == os.fstat(own.fileno()).st_uid
     return False
@@ -175,7 +175,7 @@ class _Stage(Enum):
     STARTING = auto()
     """The new workers start."""
     REVERTING = auto()
-    """The new workers failed, and the old number starts again."""
+    """The new workers failed, so the run restarts with the old settings."""
 
 
 class Resizer:
@@ -230,10 +230,10 @@ class Resizer:
         try:
             wanted = self._merged(self._display.begun)
         except (UserError, OSError):
-            return None  # It is refused when the new workers train.
+            return None  # The request is rejected once the restarted workers are training.
         now = self.settings.launch
         if wanted.launch.workers > now.workers or self._request.launch.keys() != {"workers"}:
-            return None  # Such workers may fail to start, and we need a way back.
+            return None  # These workers might fail to start, and there is no rollback here.
         workers = wanted.launch.workers
         append_event(self._run_folder, "resize", before=now.workers, workers=workers, problem="")
         self._answer("resized", f"{self._change(self.settings, wanted)} after a failure")
@@ -259,7 +259,7 @@ class Resizer:
             self._problem = f"{_workers(self.settings.launch)} failed to start: {why}"
             self._say(sentences(self._problem, f"Reverting to {_workers(self._other.launch)}."))
         else:
-            # If the run recovers, the request is taken again.
+            # If the run recovers, the pending request is processed again.
             self._stage = _Stage.IDLE
             return False
         self.settings, self._other = self._other, self.settings
@@ -286,7 +286,7 @@ class Resizer:
             path.unlink(missing_ok=True)
             return False
         if not _may_resize(owner, self._run_folder):
-            # A new host would get this user's variables, and join the run's MPI.
+            # A new host would receive this user's environment variables and join the MPI job.
             self._answer("refused", "only the user who started the run can resize it")
             return False
         return True
@@ -295,7 +295,7 @@ class Resizer:
         """Return the current settings with the requested changes applied.
 
         Raises:
-            UserError: the run cannot go on with them.
+            UserError: the run cannot continue with the new settings.
         """
         programs = [key for key in PROGRAM_SETTINGS if key in self._request.launch]
         if programs:

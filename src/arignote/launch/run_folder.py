@@ -21,7 +21,7 @@ from arignote.recorder.events import EVENTS_FILE, drop_last_start, stream_events
 from arignote.recorder.summary import SUMMARY_FILE
 
 PROGRAM_SETTINGS = ("mpirun", "mpirun_arguments", "environment")
-"""Settings in [launch] that can start any program, or send any variable to another host."""
+"""Launch settings that can run any program or send any environment variable to another host."""
 CODE_SETTINGS = ("run.model", "run.rule", "run.exchange", "run.data", "train.augment")
 """The settings that can name a file of code."""
 
@@ -42,7 +42,7 @@ def make_run_folder(
         if not resume:
             if not again:
                 refuse_begun(run_folder)
-            # From a run that failed before it saved anything.
+            # Remove files left by a run that failed before it saved anything.
             for name in (EVENTS_FILE, SUMMARY_FILE):
                 (run_folder / name).unlink(missing_ok=True)
             files.append(CONFIG_FILE)
@@ -72,9 +72,9 @@ def restored_unless_begun(run_folder: Path, *, resume: bool = True) -> Iterator[
     """Roll back the run directory if the workers started in this context never begin training.
 
     Args:
-        resume: whether the workers append to the events that are there.
+        resume: whether the workers append to the existing event log.
     """
-    # An earlier launcher may have been killed before it could do so.
+    # An earlier launcher may have been killed before it could roll back.
     _restore(run_folder, None)
     events = run_folder / EVENTS_FILE
     existed = events.exists()
@@ -152,8 +152,8 @@ def refuse_foreign_code(run_folder: Path, named: Mapping[str, str]) -> None:
     run = run_folder.resolve()
     for source in _code_sources({name: text for name, text in named.items() if text}):
         path = source.path.resolve()
-        # Also by its unresolved path: Python runs the __init__.py of each package on the way, even
-        # if a link leads out of the run's folder.
+        # Check the unresolved path too: Python runs the __init__.py of each package along it, even
+        # if a symlink leads out of the run directory.
         inside = path.is_relative_to(run) or source.path.absolute().is_relative_to(run)
         if inside or not (source.module or path.is_relative_to(Path.cwd().resolve())):
             raise UserError(

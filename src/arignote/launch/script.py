@@ -122,7 +122,7 @@ class Script(Recovery):
         # Remote workers cannot tell us whether they have taken snapshots.
         self._has_copies |= outcome.copied or not before.here
         variables = {**before.variables, RESTARTED_VARIABLE: "1"}
-        # It depends on the hosts, which may have changed.
+        # `prepare_script` sets this again if needed, since the hosts may have changed.
         variables.pop(RELAY_VARIABLE, None)
         return prepare_script(self.settings, self._words, variables, forked=self._has_copies)
 
@@ -159,12 +159,12 @@ def run_script(
     if outcome.asked_to_stop:
         report = outcome.report
         if report is not None and not report.expected and outcome.asked_to_stop != signal.SIGINT:
-            # It may be the reason why nothing was saved.
+            # Show the error, since it may explain why nothing was saved.
             sys.stderr.write(report.text() + "\n")
-        # 0: the script noticed the request and stopped by itself.
+        # Exit code 0 means that the script handled the stop request itself.
         return 128 + outcome.asked_to_stop if outcome.exit_code else 0
     if (report := outcome.report) is not None:
-        # Placing the workers also checks this host's free memory.
+        # `place` may raise because free memory is low, which must not hide the worker's error.
         with suppress(UserError):
             hosts = place(settings).hosts or [Host("localhost", settings.workers)]
             advice = gpu_advice.for_error(report.message, report.rank, hosts, launched.environment)

@@ -40,7 +40,7 @@ from arignote.launch_common.placement import place
 T = TypeVar("T")
 
 _LAUNCHER_ERROR = "launcher-error"
-"""File: the pickled error with which the launcher has ended."""
+"""The name of the file in which the launcher process pickles its error."""
 _POLL_SECONDS = 0.05
 _GRACE_SECONDS = 1.0
 """After an interrupt, the launcher kills the workers that are still there after this time."""
@@ -54,8 +54,8 @@ def spawn(function: Callable[..., T], *args: Any, workers: int = 2) -> list[T]:
     """Call `function(*args)` on fresh workers on this machine, and return their results.
 
     The function may be defined in a notebook cell. Like a script under `arignote run`, it can use
-    `arignote.attach`, the backend "arignote" of torch.distributed, or Horovod's interface. What the
-    workers print is shown as it comes. An interrupt ends them.
+    `arignote.attach`, the backend "arignote" of torch.distributed, or Horovod's interface. The
+    workers' output is shown as it is printed, and an interrupt terminates them.
 
     Args:
         function: every worker gets a copy of it, and of the variables that it uses.
@@ -63,11 +63,11 @@ def spawn(function: Callable[..., T], *args: Any, workers: int = 2) -> list[T]:
         workers: the number of workers.
 
     Returns:
-        What the function has returned on each worker, ordered by rank.
+        The function's return value on each worker, ordered by rank.
 
     Raises:
-        Exception: whatever the function has raised on the worker that failed first. Its cause
-            names that worker and shows the traceback there.
+        Exception: the exception raised by the function on the worker that failed first. Its
+            `__cause__` names that worker and contains the worker's traceback.
         UserError: the function, an argument or a result cannot be pickled, the workers cannot be
             started, or the caller is a worker itself.
         ArignoteError: a worker was killed, or its exception cannot be pickled.
@@ -217,7 +217,7 @@ def _run_launcher(folder: Path, workers: int) -> int:
             stdin=subprocess.DEVNULL,
             stdout=stdout,
             stderr=stderr,
-            # Jupyter interrupts and kills the whole process group of a kernel.
+            # Use a new session, because Jupyter signals the kernel's whole process group.
             start_new_session=True,
         )
         try:

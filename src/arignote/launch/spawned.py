@@ -24,20 +24,20 @@ from arignote.base import failure
 from arignote.base.errors import UserError
 
 CALL = "call"
-"""File: the function, its arguments, the classes that they use, and the source of the cells."""
+"""The file with the pickled function, its arguments and classes, and notebook cell sources."""
 RESULT = "result-{rank}"
-"""File: what the function has returned on one worker."""
+"""The file with the function's return value on one worker."""
 ERROR = "error"
-"""File: the traceback and the pickled exception of the worker that failed first."""
+"""The file with the traceback and the pickled exception of the worker that failed first."""
 STREAMS = ("stdout", "stderr")
-"""Files: all processes append their output to them, and the caller shows what is new."""
+"""The files to which all processes append their output, and which the caller follows."""
 
 
 class StateOfOneProcess:
-    """Placeholder for the caller's single-process Accelerate state, which raises an error if used.
+    """A placeholder that replaces the caller's Accelerate state in workers, and raises if used.
 
-    With the real state, each worker would train alone. The function can still read hyperparameters
-    from a `TrainingArguments` that holds this placeholder.
+    The real state is set up for a single process, so with it each worker would train alone. The
+    function can still read hyperparameters from a `TrainingArguments` that holds this placeholder.
     """
 
     def __getattr__(self, name: str) -> Any:
@@ -103,7 +103,7 @@ def _call(function: Any, arguments: tuple[Any, ...]) -> Any:
     try:
         return function(*arguments)
     except SystemExit as error:
-        # Raised again in the caller, it would end a script without a word.
+        # Re-raising SystemExit in the caller would silently end the user's script.
         raise UserError(
             f"spawn: the function called sys.exit({error.code!r}). Return a result or raise an "
             "exception instead."
@@ -131,7 +131,7 @@ def _write_error(folder: Path, rank: int, error: BaseException, classes: list[ty
     trace = "".join(traceback.format_exception(type(error), error, frames))
     text = f"worker {rank} on {platform.node()} failed:\n{trace.rstrip()}"
     pickled = BytesIO()
-    # The caller cannot unpickle an incomplete exception, and then raises the text.
+    # If pickling fails, the caller raises an error with the traceback text instead.
     with suppress(Exception):
         _AnswerPickler(pickled, classes).dump(error)
     own = folder / f"{ERROR}-{rank}"

@@ -96,7 +96,7 @@ class Supervisor:
             stdin=self._stdin(),
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            # In its own session it does not get the terminal's Ctrl-C.
+            # A new session keeps the terminal's Ctrl-C from reaching the MPI launcher.
             start_new_session=True,
             preexec_fn=lambda: orphans.die_with_parent(signal.SIGTERM),
         )
@@ -149,7 +149,7 @@ class Supervisor:
         """Return the `stdin` argument for the MPI launcher, which forwards input to worker 0."""
         if not self._script:
             return subprocess.DEVNULL
-        # In another session it cannot read from the terminal.
+        # The MPI launcher runs in a separate session, so it cannot read from the terminal.
         return subprocess.PIPE if sys.stdin.isatty() else None
 
     def _pump(self, stream: IO[bytes], error: bool, folder: Path) -> None:
@@ -172,10 +172,10 @@ class Supervisor:
             if process.stdin is not None:
                 pass_on_keyboard(process.stdin)
             if not joined and ((folder / control.JOINED).exists() or self._screen.joined):
-                # All shared memory exists now, and is noted at once.
+                # All shared memory segments exist now, so record them immediately.
                 joined, look_again = True, now
             if now >= look_again:
-                # Rarely, since it reads all of /proc on cores that the workers need.
+                # Scan infrequently, because reading all of /proc takes CPU time from the workers.
                 look_again = now + _LOOK_SECONDS
                 self._family.note(process, self._leftovers)
             if joined and self._asked and not forwarded:
@@ -210,13 +210,13 @@ class Supervisor:
             _ASKED_AGAIN: (asked_again, 0.0),
             # The MPI launcher's own clean-up hangs if a process is stopped (SIGSTOP).
             "a worker failed": (any((folder / name).exists() for name in reports), to_clean_up),
-            # If the link to another host is cut, mpirun ends those here, and then hangs.
+            # If the link to another host is cut, mpirun kills the local workers and then hangs.
             "a worker is gone": (bool(flavor.death("\n".join(noise))), _AFTER_FAILURE_SECONDS),
             "no worker is left here": (
                 joined and not self._family.workers_left,
                 _AFTER_FAILURE_SECONDS,
             ),
-            # A thread of the user may keep a worker alive.
+            # A thread started by the user's code may keep a worker alive.
             "the run has ended": (self._screen.ended, _AFTER_END_SECONDS),
             STALLED: (self._connecting.is_cut_off(folder), CONNECT_SECONDS),
             _LATE: (joining, self._settings.start_timeout_seconds),
@@ -256,7 +256,7 @@ def _control_folder() -> tempfile.TemporaryDirectory[str]:
     folder = tempfile.TemporaryDirectory(prefix="arignote-")
     if control.is_own_folder(Path(folder.name)):
         return folder
-    # TMPDIR shows another owner, as on NFS with root_squash.
+    # Files in TMPDIR get a different owner, as on NFS with root_squash.
     folder.cleanup()
     return tempfile.TemporaryDirectory(prefix="arignote-", dir="/tmp")
 
@@ -264,5 +264,5 @@ def _control_folder() -> tempfile.TemporaryDirectory[str]:
 def _worker_ends(folder: Path) -> list[WorkerEnd]:
     """Return the worker exits recorded by marker files in `folder`, earliest first."""
     ends = {path: end for path in folder.iterdir() if (end := WorkerEnd.from_mark(path.name))}
-    # All files are made on this host, also those for other hosts, so their times are comparable.
+    # Markers for remote workers are also created on this host, so all timestamps are comparable.
     return [ends[path] for path in sorted(ends, key=lambda path: path.stat().st_mtime_ns)]

@@ -61,7 +61,7 @@ def train(
         named: whether the user chose the directory. If not, a number is appended if it exists.
 
     Raises:
-        UserError: a mistake in the settings, or the run folder cannot be used.
+        UserError: a mistake in the settings, or the run directory cannot be used.
         ArignoteError: the run failed.
     """
     launched = prepare_run(settings, run_folder, resume=resume, sends_settings=True)
@@ -71,7 +71,7 @@ def train(
     check_hosts(settings.launch, launched.forwarded)
     if not named:
         run_folder = claim_folder(run_folder)
-    # One list for all starts, so that a signal between two of them stops the run properly too.
+    # Share one list across restarts, so that a signal between two attempts still stops the run.
     asked: list[int] = []
     restored = restored_unless_begun(run_folder, resume=resume)
     with only_launcher(run_folder), restored:
@@ -133,7 +133,7 @@ class Training(Recovery):
         if outcome.asked_to_stop:
             if outcome.death is None:
                 return False
-            # One last start saves the state in memory.
+            # Restart one last time, to save the in-memory snapshot as a checkpoint.
             self._restarts_left = 1
         if outcome.report is not None and not self._may_pass(outcome.report):
             return False
@@ -191,7 +191,7 @@ def prepare_run(
     """Return the command line that starts all workers of a run.
 
     Args:
-        recover: the workers go on from the state in memory, if there is one.
+        recover: resume from the in-memory snapshot, if there is one.
         sends_settings: pass the settings to remote hosts, and the launcher's ID to all hosts, in
             environment variables. `--dry-run` shows neither.
 
@@ -245,7 +245,7 @@ def check(settings: Settings, *, resume: bool = False) -> None:
         resume: whether the settings are those of a run that is resumed.
 
     Raises:
-        UserError: the first mistake.
+        UserError: a setting is invalid. Only the first problem is reported.
     """
     find_model(settings.run.model)
     require_package(settings.recorder.log)

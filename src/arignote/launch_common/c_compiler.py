@@ -10,7 +10,7 @@ from pathlib import Path
 
 NONE_FOUND = "neither gcc nor clang is installed"
 PREBUILT = "arignote-prebuilt-cc"
-"""The name of a fake `CC` that outputs a module prebuilt by the launcher and needs no headers."""
+"""The name of a fake compiler that outputs a prebuilt Triton module, and so needs no headers."""
 
 
 def find(environment: Mapping[str, str]) -> str | None:

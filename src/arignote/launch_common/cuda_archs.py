@@ -19,7 +19,7 @@ _NAMED = {
 
 
 def covers(arch_list: str, capabilities: Sequence[tuple[int, int]]) -> bool:
-    """Return whether there are GPUs and code built for `arch_list` can run on all of them.
+    """Return whether code built for `arch_list` runs on all the given GPUs (False for no GPUs).
 
     >>> covers("8.0;9.0", [(8, 6)]), covers("8.6", [(8, 6), (7, 5)]), covers("8.6", [])
     (True, False, False)

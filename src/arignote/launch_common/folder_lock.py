@@ -17,7 +17,7 @@ _LOCK_FILE = ".lock"
 def claim_folder(wanted: Path) -> Path:
     """Create and return the directory `wanted`, adding `-2`, `-3`, ... if the name is taken.
 
-    Runs that start in the same second, as the tasks of a job array do, want the same name.
+    Runs that start in the same second, like the tasks of a job array, get the same default name.
     """
     folder, number = wanted, 1
     # Ignore errors here, because `only_launcher` reports an unwritable directory.
@@ -65,7 +65,7 @@ def only_launcher(run_folder: Path) -> Iterator[None]:
 
 
 def _take(lock: TextIO, path: Path) -> bool:
-    """Try to lock the open file, returning False if another launcher holds or just removed it."""
+    """Try to lock the open file. Return False if another launcher has locked or deleted it."""
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         # A lock on a file that its last holder has removed would keep nobody out.

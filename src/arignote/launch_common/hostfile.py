@@ -40,7 +40,7 @@ _NOT_APPLIED = {
     ),
     "binding": "Use launch.bind to control core binding instead.",
 }
-"""Keys that we do not pass on, and what replaces each."""
+"""The hostfile keys that Arignote ignores, each with advice on what to use instead."""
 
 
 @dataclass(frozen=True)
@@ -92,7 +92,7 @@ def merge_hosts(hosts: Iterable[Host]) -> list[Host]:
 def read_hostfile(path: Path) -> list[Host]:
     """Read the hosts from a hostfile in Open MPI, MPICH, PBS or Grid Engine format.
 
-    The slots of a name in several lines are added, and `^name` removes a host.
+    If a host appears on several lines, its slots are added up. `^name` excludes a host.
 
     Raises:
         UserError: the file or a line cannot be read.

@@ -84,7 +84,10 @@ class Allocation:
         )
 
     def cores_per_process(self, hosts: Sequence[Host]) -> int | None:
-        """Return the minimum cores per process over `hosts`: 0 if shared, None if unknown."""
+        """Return the number of CPU cores per process on the most crowded of `hosts`.
+
+        The result is 0 if processes must share cores, and None if the core counts are unknown.
+        """
         cores = self.by_name(self.cores)
         return min(cores[host.name] // host.slots for host in hosts) if cores else None
 
@@ -123,7 +126,7 @@ def allocation_layer(asked: Sequence[dict[str, Any]], before: dict[str, Any]) ->
 
     Args:
         asked: the layers of the configuration file and the command line.
-        before: the settings of a run that is resumed; its number of workers does not count.
+        before: the settings of a run that is resumed; its number of workers is ignored.
 
     Raises:
         UserError: as `find_allocation`, or the servers leave no slot for a worker.

@@ -45,7 +45,7 @@ class Placement:
     servers: int = 0
     """The number of parameter servers, whose ranks follow the workers' ranks."""
     can_bind: bool = False
-    """Whether each process fits into one NUMA node. Open MPI refuses to bind it otherwise."""
+    """Whether each process fits in one NUMA node. Open MPI refuses to bind it otherwise."""
     has_quota: bool = False
     """Whether a CPU quota allows fewer cores than the processes can be scheduled on."""
     gpus: tuple[int, ...] = ()
@@ -174,8 +174,8 @@ def place(settings: Launch, *, has_servers: bool | None = None) -> Placement:
         has_servers: whether the rule can use parameter servers; None if unknown.
 
     Raises:
-        UserError: too few slots, another number of devices than workers, or a device that this
-            machine does not have.
+        UserError: there are too few slots, the numbers of devices and workers differ, or a device
+            does not exist on this machine.
     """
     devices, workers = settings.devices, settings.workers
     if devices and not same_for_all(devices) and len(devices) != workers:

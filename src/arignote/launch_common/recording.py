@@ -21,7 +21,7 @@ def record(folder: Path, log: str, run: Callable[[list[int]], int]) -> int:
         run: runs the script, and appends the signals that ask it to stop to its argument.
 
     Raises:
-        UserError: the folder belongs to another run, or the logger is not installed.
+        UserError: the directory belongs to another run, or the logger is not installed.
     """
     require_package(log)
     if (folder / CONFIG_FILE).exists() and (folder / EVENTS_FILE).exists():

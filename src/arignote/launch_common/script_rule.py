@@ -16,7 +16,7 @@ from arignote.drop_in.qsgd.options import checked_options
 from arignote.launch_common.placement import devices_here, place
 
 _AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
-"""Unless it is 1, `import torch` does not call our entry point."""
+"""If this is set to anything but 1, `import torch` does not call Arignote's entry point."""
 
 
 def rule_variables(rule: str | None, exchange: str | None, settings: Launch) -> dict[str, str]:

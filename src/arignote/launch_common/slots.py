@@ -48,7 +48,7 @@ def distribute(
 
     for _ in range(workers - sum(counts)):
         counts[min(below(room), key=lambda index: (counts[index] + 1) / shares[index])] += 1
-    # Servers have the last ranks, so one on an earlier host would move a worker to that host.
+    # Servers have the highest ranks, so a server slot on an earlier host would go to a worker.
     last = max(index for index, count in enumerate(counts) if count)
     for _ in range(servers):
         free = below(slots, last) or below(room, last) or below(room)

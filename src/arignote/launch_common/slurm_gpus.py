@@ -48,7 +48,7 @@ def parse_job(text: str, job: str) -> dict[str, int]:
     >>> parse_job("JobId=7 Nodes=n[1-2] CPU_IDs=0-3 Mem=0 GRES=gpu:a100:3(IDX:0-1,3)", "7")
     {'n[1-2]': 3}
     """
-    # The id of a job array also shows the array's other jobs.
+    # For the ID of a job array, scontrol also lists the array's other jobs.
     own = next((line for line in text.splitlines() if line.startswith(f"JobId={job} ")), "")
     found = {}
     for nodes, resources in re.findall(r" Nodes=(\S+) CPU_IDs=\S* Mem=\S* GRES\w*=(\S*)", own):
@@ -96,7 +96,7 @@ def for_daemons(environment: Mapping[str, str], gpus: Sequence[int]) -> dict[str
 
 def _binding(environment: Mapping[str, str]) -> str:
     """Return the GPU binding set in Slurm's environment variables, or an empty string."""
-    # The tasks of Slurm 22.05 only get the second one.
+    # On Slurm 22.05, tasks only get SLURMD_TRES_BIND.
     general = environment.get("SLURM_TRES_BIND") or environment.get("SLURMD_TRES_BIND", "")
     of_gpus = [part for part in general.split("+") if "gpu" in part]
     return of_gpus[0] if of_gpus else environment.get("SLURM_GPU_BIND", "")

@@ -86,7 +86,7 @@ def _open_store(folder: str | Path, caller: str) -> CheckpointStore:
     workers = process().groups.workers
     workers.synchronize(at_line(caller))
     run_folder = faults.folder_under_chaos(Path(folder))
-    # From the first step on, worker 0 has the files of events open.
+    # Once training has begun, worker 0 has the event logs open, so they must not be replaced.
     has_trained = any(session.steps for session in process().sessions)
     return CheckpointStore(
         run_folder, workers, keep_last=_KEEP, records=_records(), has_originals=has_trained
@@ -127,7 +127,7 @@ def save(folder: str | Path, **things: Any) -> None:
     state = _state(things, "arignote.save")
     for attachment in process().attachments:
         if attachment.events is not None:
-            # A run that goes on from this checkpoint takes its epoch and samples from this event.
+            # A run that resumes from this checkpoint reads its progress from this event.
             attachment.events.step(now=True)
     problem = store.save(_next_number(store), *state)
     if problem:
@@ -144,7 +144,8 @@ def snapshot(folder: str | Path, **things: Any) -> None:
     Without `--restarts`, this does nothing. It never writes a file.
 
     Raises:
-        UserError: a value cannot be saved, a module is missing, or it is called for two folders.
+        UserError: a value cannot be saved, a module is missing, or calls alternate between two
+            directories.
     """
     copies = copies_of(process())
     if copies is None or not copies.is_due(str(folder)):
@@ -169,8 +170,8 @@ def _state(things: dict[str, Any], caller: str) -> State:
     for name, session in sessions.items():
         state = session.rule_state()
         states[name] = state
-        # The sampled weights differ between the workers. Within the rule's state, they would keep
-        # its vectors from being saved only once.
+        # The sampled weights differ between the workers. Store them separately, so that the rest of
+        # the rule's state can be identical on all workers and be saved only once.
         samples = {key: state.pop(key) for key in ("samples", "last_sample") if key in state}
         if samples:
             states[name + _SAMPLES] = samples
@@ -187,7 +188,7 @@ def _state(things: dict[str, Any], caller: str) -> State:
     with ExitStack() as consensus:
         for session in sessions.values():
             consensus.enter_context(session.consensus())
-        # They are copied, because the module gets this worker's own weights back after the block.
+        # Clone the weights, because leaving the context restores this worker's local values.
         weights = {
             prefix + key: value.cpu().clone()
             for name, prefix in _prefixes(things).items()
@@ -226,7 +227,7 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
         copy = copies.found_for(store)
     copied_after = -1
     if copy is not None:
-        # The copy has stored the number that the next checkpoint would get.
+        # The snapshot stores the number that the next checkpoint would have had.
         copied_after = copy.common["checkpoint"][1] - 1
     saved = newest_state(store, copy, copied_after, warn_once)
     if saved is None:
@@ -238,7 +239,7 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
         return {}
     states = {**saved.common["things"], **saved.own_part["things"]}
     if saved.name == MEMORY:
-        # An optimizer takes the tensors that it is given, and the script may load them again.
+        # An optimizer keeps the loaded tensors without copying, and the script may load again.
         states = deepcopy(states)
     if not saved.same_workers:
         # The saved workers do not match the new ones, so all start from the averaged model.
@@ -268,7 +269,7 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
         rule_states = [theirs["things"].get(key, mine) for theirs in saved.states]
         rule_states[0] = rule_states[0] | states.pop(key + _SAMPLES, {})
         session.load_rule_state(rule_states, same_workers=saved.same_workers)
-        # Format 2 has no counters. A script that has trained already keeps its own.
+        # Format 2 stores no recorder state. A script that has already trained keeps its counters.
         recorders = [theirs["recorders"][key] for theirs in saved.states if "recorders" in theirs]
         if recorders and not session.recorder.steps:
             session.recorder.merge(recorders, 0 if saved.same_workers else saved.rank)

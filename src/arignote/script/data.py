@@ -1,8 +1,8 @@
 """The loader returned by `replica.shard(loader)`, which splits batches across the workers.
 
 With n workers, worker i takes batch k n + i in step k. So in every step, n workers with batches of
-b samples process the same samples as one process with batches of n b, with any sampler. The order
-is that of worker 0's sampler. With an asynchronous rule, each worker takes the next free batch.
+b samples process the same samples as one process with batches of n b, with any sampler. Worker 0's
+sampler determines the order. With an asynchronous rule, each worker takes the next free batch.
 
 At the end of the data, some batches may be smaller, and some workers may get none. In training,
 each gradient is weighted by n_i, the number of samples in its batch:
@@ -63,7 +63,7 @@ from arignote.session.shares import Division
 _INSPECTED_BATCHES = 100
 """The number of initial batches that are checked for padded targets. The value is not tuned."""
 _UNDIVIDED = (RandomSampler, SequentialSampler, WeightedRandomSampler)
-"""These samplers know nothing of ranks, so we need not check whether they divide the data."""
+"""Samplers that never shard by rank, and so do not need to be checked."""
 
 
 class ShardedLoader:
@@ -75,7 +75,7 @@ class ShardedLoader:
         training: returns whether the module is in training mode, and gradients are enabled.
         stopping: returns whether the run was asked to stop.
         counter: see `ShardedBatchSampler`.
-        name: tells the collective calls of two loaders apart; equal on all workers.
+        name: identifies this loader's collective calls. It must be the same on all workers.
         before_first_epoch: all workers call it when they begin their first loop over this loader.
         division: splits batches unevenly for `--shares`, or None without that option.
 
@@ -143,7 +143,7 @@ class ShardedLoader:
             given = epoch
             self._own_sampler = own_batch_sampler(epoch.repeated)
         elif counts_by_its_sampler(loader, name):
-            return  # It is read as a stream.
+            return  # The loader will be sharded as a stream instead.
         is_plain = type(getattr(given, "sampler", given)) in _UNDIVIDED
         length_to_check = 0
         if not is_plain:
@@ -166,7 +166,7 @@ class ShardedLoader:
             self._loader = KeptIterator(loader, changes)
 
     def outlive(self, comm: Communicator) -> None:
-        """Switch to synchronous sharding over `comm` after the loader's model has been detached."""
+        """Keep the loader usable after its model is detached, using synchronous sharding."""
         self._comm = comm
         self._synchronous = True
         if self._sampler is not None:
@@ -222,7 +222,7 @@ class ShardedLoader:
                 if 0 not in info.counts:
                     self._loops.on_batch(loop)
                 elif not loop.trains:
-                    # Whether this step needs all workers shows only when the others run it.
+                    # Only the workers that have a batch can tell if this step needs all ranks.
                     if info.samples:
                         loop.tell = self._is_needed
                     elif not self._is_needed(False):
@@ -274,7 +274,7 @@ class ShardedLoader:
         batches = iter(self._loader)
         for batch in batches:
             if not sampler.has_begun:
-                # This subclass of DataLoader does not draw from the sampler that it has now.
+                # This DataLoader subclass ignores the replaced sampler, so shard it as a stream.
                 self._sampler = None
                 loop.epoch = None
                 yield from self._streamed(loop, self._whole_epoch(chain([batch], batches)))
@@ -287,7 +287,7 @@ class ShardedLoader:
             raise self._miscounted("fewer")
 
     def _whole_epoch(self, begun: Iterable[Any]) -> Iterator[Any]:
-        """Yield a full epoch, including batches that our shorter copy of the loader leaves out."""
+        """Yield a full epoch, adding the batches that the shorter, sharded loader leaves out."""
         length = length_of(self._given) or 0
         missing = length
         for batch in begun:
@@ -323,13 +323,13 @@ class ShardedLoader:
         is_stream = stride > 1 and not isinstance(self._given, list | tuple)
         common = CommonRandom(comm, self._name, in_step=self._synchronous)
         may_reuse = is_stream and not isinstance(self._given, DataLoader)
-        # A worker that gets no batch repeats the last one that began a step.
+        # A worker that gets no batch repeats the most recent first batch of a step.
         repeatable: list[Any] = []
         compares = comm.size > 1
         while True:
             own = []
             mark = -1.0
-            # A stream may shuffle with the global generators, and must do so alike on all workers.
+            # A stream may shuffle with the global RNGs, so all workers need the same state.
             with common.installed() if is_stream else nullcontext():
                 for number, (samples, batch) in enumerate(islice(batches, stride)):
                     # All workers know the first batch of the step, so they compare that one.
@@ -406,7 +406,7 @@ class ShardedLoader:
             )
         loop.is_uncounted = loop.is_uncounted or min(counts) < 0
         if loop.is_uncounted:
-            # Some sizes are unknown, so all batches count alike.
+            # Some sizes are unknown, so give all batches the same weight.
             sizes = [int(count != 0) for count in counts]
         else:
             sizes = [int(count) for count in counts]

@@ -1,8 +1,8 @@
 """The implementation of `arignote.all_gather`, a differentiable all-gather along dimension 0.
 
-Each worker places its rows in a tensor of zeros, and these tensors are summed. So the gradient is
-that of a sum over the workers (`comm.differentiable`), and it is right for both usual forms of a
-contrastive loss: every worker computes the loss of all rows, or the mean loss of its own rows
+Each worker places its rows in a tensor of zeros, and these tensors are summed. The backward pass is
+therefore a differentiable all-reduce (`comm.differentiable`), which is correct for both usual forms
+of a contrastive loss: every worker computes the loss of all rows, or the mean loss of its own rows
 against all rows.
 """
 
@@ -24,14 +24,14 @@ from arignote.session.process import at_line, current_share, process
 def all_gather(tensor: Tensor) -> Tensor:
     """Concatenate the tensors of all workers along dimension 0, in the order of ranks.
 
-    The result is differentiable. The call is collective, and so is its backward pass. A worker that
-    only repeats a batch, in the last step of a sharded loader, contributes no rows.
+    The result is differentiable. All ranks must call this, and all must run its backward pass. A
+    worker that only repeats a batch in the last step of a sharded loader contributes no rows.
 
     Args:
         tensor: has the same dtype and shape on all workers, except for the number of rows.
 
     Raises:
-        UserError: a worker passed something else.
+        UserError: a worker passed a value that does not meet these requirements.
         LostWorkerError: a worker did not respond in time.
     """
     here = process()
@@ -117,5 +117,5 @@ def _allreduce(comm: Communicator, what: str, values: Tensor) -> Tensor:
     comm.synchronize(what)
     if total.numel():
         comm.allreduce_(total.view(-1), what)
-    # Always a copy: a tensor that MPI has seen as an array can no longer be resized.
+    # Always copy, because a tensor that was passed to MPI as an array cannot be resized.
     return total.to(values.device, values.dtype, copy=True)

@@ -46,7 +46,7 @@ def length_of(data: Any) -> int | None:
 
 def changed(loader: DataLoader[Any], changes: dict[str, Any], kind: Any = None) -> DataLoader[Any]:
     """Return a shallow copy of `loader` with `changes` applied, optionally as class `kind`."""
-    # DataLoader forbids setting them, but before the first iteration it is safe.
+    # DataLoader forbids setting these attributes, but it is safe before the first iteration.
     own: DataLoader[Any] = object.__new__(kind or type(loader))
     vars(own).update(vars(loader), **{PERSISTENT_ITERATOR: None}, **changes)
     return own
@@ -70,7 +70,8 @@ def one_epoch_of(loader: DataLoader[Any], sampler: Any) -> OneEpoch | None:
     # We can only replace a single iterator, and only one that torch has made.
     if is_torchs != [True] or length is None:
         return None
-    # If an epoch is not one pass over a sampler, the next must go on where it has ended.
+    # An epoch must be exactly one pass over a sampler. Otherwise, the next epoch would have to
+    # continue in the middle of a pass.
     candidates = (sampler, *getattr(sampler, "__dict__", {}).values())
     passes = [candidate for candidate in candidates if length_of(candidate) == length]
     if not passes:

@@ -54,8 +54,8 @@ def is_main() -> bool:
 def device() -> torch.device:
     """Return this worker's device: a GPU if every worker has one, else the CPU.
 
-    The first call is collective. `arignote run --devices` overrides the choice. If it is a GPU, it
-    becomes torch's current device.
+    All ranks must make the first call together. `arignote run --devices` overrides the choice. A
+    chosen GPU also becomes torch's current device.
     """
     here = process()
     if here.device is None:
@@ -129,7 +129,7 @@ def allreduce(value: Any, op: str = "mean") -> Any:
         if op == "mean":
             result = result / workers.size
     if is_tensor:
-        # Always a copy: a tensor that MPI has seen as an array can no longer be resized.
+        # Always copy, because a tensor that was passed to MPI as an array cannot be resized.
         return result.to(tensor.device, tensor.dtype, copy=True)
     # A worker that had no batch may pass the integer 0 where the others pass floats.
     if all(integers) and op != "mean":

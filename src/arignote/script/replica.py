@@ -71,7 +71,7 @@ class AttachedReplica:
         self.recorder = session.recorder
         """Counts this worker's steps, the bytes it sends, and the time it spends in each phase."""
         self.rank = session.comm.rank
-        """This worker's number, 0 <= rank < size."""
+        """This worker's rank, where 0 <= rank < size."""
         self.size = session.comm.size
         """The number of workers."""
         self._session = session
@@ -94,8 +94,9 @@ class AttachedReplica:
     def stopping(self) -> bool:
         """Whether SIGTERM or SIGUSR1 asked the run to stop. If so, save and exit the loop.
 
-        Once this has been read, these signals no longer end the script. It becomes True on all
-        workers after the same step; with an asynchronous rule, each worker stops on its own.
+        Once this property has been read, these signals no longer terminate the script. It becomes
+        True on all workers after the same step; with an asynchronous rule, each worker stops on its
+        own.
         """
         if not self._handles_signals:
             stop_flag.install()
@@ -130,7 +131,7 @@ class AttachedReplica:
         self._refuse_if_detached("shard")
         if id(data) in self._loaders:
             return self._loaders[id(data)]
-        # Workers that wait without a batch must hear of the collective calls that follow.
+        # Notify workers that are waiting without a batch that collective calls follow.
         at_line("replica.shard")
         counter = self._open_counter()
         # A loader may outlive its model, and must not keep it alive.
@@ -194,8 +195,9 @@ class AttachedReplica:
     def average_gradients(self) -> None:
         """Average gradients that you assigned to `.grad` manually. All ranks must call this.
 
-        `optimizer.step()` does that too, so you only need it before you use the mean, for example
-        to clip it. With rules that exchange weights, it does nothing.
+        `optimizer.step()` does that too, so you only need this method if you use the averaged
+        gradients earlier, for example to clip them. It does nothing with rules that exchange
+        weights.
         """
         self._refuse_if_detached("average_gradients")
         self._backward.average_by_hand(in_step=False)
@@ -243,11 +245,11 @@ class AttachedReplica:
     def log_loss(self, loss: Any) -> None:
         """Log a batch's loss, given as a number or a one-element tensor.
 
-        Only worker 0 records, and only with `arignote run --out` or `--log`. It is not collective,
-        and does not wait for a GPU.
+        Only worker 0 records the loss, and only with `arignote run --out` or `--log`. This method
+        does not communicate with other workers or synchronize with the GPU.
 
         Raises:
-            UserError: `loss` is something else.
+            UserError: `loss` is not a single number.
         """
         value = _scalar(loss, "log_loss")
         if self._session.events is not None:
@@ -335,7 +337,7 @@ def _before_batch(loop: Loop) -> None:
         session = replica._session
         if replica.size > 1 and (replica._asynchronous or loop.in_step):
             replica._unseen.before_batch(loop)
-        # Follow layers that were added between two epochs, before a forward pass uses them.
+        # Register layers that were added between epochs, before a forward pass uses them.
         is_first = loop.in_step and not loop.taken and torch.is_grad_enabled()
         if is_first and session.averaging is not None and session.replica.missing():
             replica._backward.follow_layout(after_backward=False)
@@ -368,16 +370,17 @@ def attach(
     attached until `detach`, until it is attached again, or until the script drops it.
 
     Args:
-        optimizers: those that update the module; none if you update it by hand (bsp only).
-        rule: when workers exchange: a string as for `--rule`, or your own `Rule` class; to pass
+        optimizers: the module's optimizers. Omit them if you update it manually (bsp only).
+        rule: the synchronization strategy, as a `--rule` string or a `Rule` subclass. To pass
             options, use `rule_spec(PairMean, period=4)`.
-        exchange: how they exchange: a string as for `--exchange`, or your own `Codec` class; to
+        exchange: how tensors are sent, as an `--exchange` string or a `Codec` subclass. To
             pass a route or options, use `exchange_spec(Float8, route="hier")`.
-        timeout_seconds: how long to wait for other workers before an error names them. On
-            several hosts, 300 or more lasts at least as long as the launcher waits for a host.
-        seed: for the rule's random choices (partners); the same on all workers.
+        timeout_seconds: how long to wait for other workers before raising an error that names them.
+            On several hosts, a value of 300 or more is extended, if necessary, to outlast the
+            launcher's wait for an unreachable host.
+        seed: seeds the rule's random choices, such as peers. Use the same seed on all workers.
         check_drift: with bsp, raise an error if the workers' weights, optimizer settings or steps
-            come to differ.
+            diverge.
 
     Raises:
         UserError: the rule or exchange is unknown, the module cannot be trained or is wrapped in

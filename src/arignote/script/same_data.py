@@ -26,11 +26,11 @@ from arignote.comm.objects import allgather_over, broadcast_over
 
 # These two values are not based on measurements.
 TOLERANCE = 1e-5
-"""Fingerprints that are closer than this differ only by the rounding of different processors."""
+"""Smaller differences between fingerprints are attributed to rounding on different CPUs."""
 _PROBES = 5
-"""At most this many samples are compared at first, to see whether the workers' data is equal."""
+"""The maximum number of samples in the first, quick comparison of the workers' data."""
 _PATTERN = torch.linspace(0, 1700, 1024, dtype=torch.float64, device="cpu").sin() + 1.5
-"""A fingerprint weights the elements of a tensor by these, so that their order matters."""
+"""Per-element weights that make a fingerprint depend on the order of a tensor's elements."""
 _GENERATORS: tuple[tuple[Callable[[], Any], Callable[[Any], object]], ...] = (
     (torch.get_rng_state, torch.set_rng_state),
     (np.random.get_state, np.random.set_state),
@@ -102,7 +102,7 @@ def fingerprint(item: Any) -> float:
         terms = values + 2 * values.abs()
         total += math.sqrt(place) * float(terms @ _PATTERN[: len(values)])
     if total and size > 16:
-        # That tells enough. Other parts, such as the path of a file, may differ between hosts.
+        # The tensors suffice. Other fields, such as file paths, may differ between hosts.
         return math.log(total)
     plain = [leaf for leaf in leaves if isinstance(leaf, str | bytes | int | np.integer)]
     plain += [f"{leaf:.4g}" for leaf in leaves if isinstance(leaf, float | np.floating)]
@@ -111,7 +111,7 @@ def fingerprint(item: Any) -> float:
 
 
 class CommonRandom:
-    """Gives all workers the global RNG state of worker 0 while they read from a data stream.
+    """Makes all workers use worker 0's global RNG state while they read from a data stream.
 
     Args:
         in_step: whether all workers read together. If not, they only agree before the first batch.
@@ -127,12 +127,12 @@ class CommonRandom:
     def installed(self) -> Iterator[None]:
         """Set the global RNGs to the state shared by all workers for the duration of the context.
 
-        The first call is collective. With `in_step`, every call is.
+        All ranks must make the first call together, and with `in_step`, every later call too.
         """
         is_first = not self._states
         own = [get() for get, _ in _GENERATORS]
         if self._in_step or is_first:
-            # Worker 0 tells the others only of the generators that its script has used since.
+            # Worker 0 broadcasts only the RNG states that have changed since the last read.
             news = {
                 number: state
                 for number, state in enumerate(own)
@@ -141,7 +141,8 @@ class CommonRandom:
             what = f"the next batch of {self._name}"
             news = broadcast_over(self._comm, news, 0, what)
             self._states = [news[n] if n in news else self._states[n] for n in range(len(own))]
-        # A generator that is in the common state follows the stream, as in one process.
+        # An RNG that is already in the shared state is not swapped out, so it advances with the
+        # stream as it would in a single process.
         apart = [n for n, state in enumerate(self._states) if not _is_same(own[n], state)]
         for number in apart:
             _set_state(number, self._states[number])
@@ -220,7 +221,7 @@ def is_divided(data: DataLoader[Any] | Sequence[Any], comm: Communicator, what: 
         data: a loader of a map-style dataset, or a list of batches.
 
     Raises:
-        UserError: the workers have common samples, but in different places.
+        UserError: the workers have overlapping samples, but at different indices.
     """
     items: Any = data.dataset if isinstance(data, DataLoader) else data
     if not hasattr(items, "__len__"):
@@ -252,7 +253,7 @@ def is_divided(data: DataLoader[Any] | Sequence[Any], comm: Communicator, what: 
             own = [int(index) for index in items.indices]
         found = allgather_over(comm, own, what)
     else:
-        # If two workers have the same N samples, about 16 are among the 4 sqrt(N) of each.
+        # If two workers have the same N samples and each draws 4 sqrt(N), about 16 coincide.
         count = min(len(items), 4 * math.isqrt(len(items)) + 4)
         found = read(random.Random(comm.rank).sample(range(len(items)), count))
     if any(set(found[0]) & set(other) for other in found[1:]):
@@ -279,7 +280,7 @@ def check_indices(own: set[int], first: set[int], length: int, comm: Communicato
     """Raise a UserError if the sampler already shards by rank. All ranks must call this.
 
     Args:
-        own, first: the indices that this worker's sampler has drawn, and those of worker 0's.
+        own, first: the indices drawn by this worker's sampler and by worker 0's sampler.
         length: the length of the dataset.
     """
     common = len(own & first)

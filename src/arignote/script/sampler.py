@@ -36,7 +36,7 @@ class ShardedBatchSampler:
         counter: hands out batches on demand (asynchronous rules); None: one per worker and step.
         generators: the random generators that the sampler and its loader use.
         is_persistent: whether the loader keeps its processes from one epoch to the next.
-        name: tells the collective calls of two loaders apart.
+        name: distinguishes this loader's collective calls from those of other loaders.
         length: the dataset's length, to check that the sampler does not shard by rank. 0 skips
             this.
     """
@@ -77,10 +77,10 @@ class ShardedBatchSampler:
         self._before_iter: dict[str, Any] = {}
         """After a resume, the random states before `iter(loader)` drew from them."""
         self._first_batch: list[int] = []
-        """The indices of this epoch's first batch, by which a resume checks the order."""
+        """The indices of this epoch's first batch, used to verify the order after a resume."""
         self.epoch: Epoch | None = None
         self.division: Division | None = None
-        """The loader sets these two before each epoch, if there are shares."""
+        """With `--shares`, the loader sets `epoch` and `division` before each epoch."""
 
     def __len__(self) -> int:
         batches = len(self._sampler)
@@ -145,7 +145,7 @@ class ShardedBatchSampler:
         resume = self._resume
         self._resume = None
         if resume is not None and not resume["batches"]:
-            # A loader that keeps its processes draws their seed only in its first epoch.
+            # With persistent workers, a DataLoader draws their seed only in its first epoch.
             self._load_random_states(self._before_iter)
             resume = None
         skipped = 0
@@ -162,7 +162,7 @@ class ShardedBatchSampler:
         length = _CHUNK * self.comm.size
         what = at_line("the next epoch")
         for number in count():
-            # Some samplers yield the same list again and again.
+            # Copy each batch, because some samplers reuse the same list object.
             mine = [copy.copy(batch) for batch in islice(drawn, length)]
             chunk = broadcast_over(self.comm, mine, 0, what, self._name)
             if self._length and self.comm.size > 1:
@@ -172,7 +172,7 @@ class ShardedBatchSampler:
                 self._first_batch = sorted(_indices(chunk[:1]))
                 self._note_full_step(chunk[: self.comm.size])
             if number == 0 and resume is not None:
-                # The order is drawn, so training goes on with the random state of the checkpoint.
+                # Now that the order is reproduced, restore the checkpoint's RNG state.
                 load_random_state(self._before_iter["global"])
                 self._check_order(resume)
             rest = chunk[skipped:]
@@ -233,7 +233,7 @@ class ShardedBatchSampler:
         assert self.counter is not None
         first = self._first
         end = first + len(chunk)
-        # It is advanced now, because the loop may leave this epoch early.
+        # Advance this now, because the loop may leave the epoch early.
         self._first = end
         while (number := self.counter.take(end, first)) is not None:
             batch = chunk[number - first]

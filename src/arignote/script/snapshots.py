@@ -47,7 +47,10 @@ def warn_once(text: str) -> None:
 
 
 class Copies:
-    """Manages a script's in-memory snapshots. `run` identifies the process that preserves them."""
+    """Manages a script's in-memory snapshots of the training state.
+
+    `run` identifies the fork server, the process that keeps the snapshots if a worker dies.
+    """
 
     def __init__(self, here: Process, run: str) -> None:
         self._here = here
@@ -61,7 +64,7 @@ class Copies:
         self._new_files: Sequence[int] = ()
         self._calls = 0
         self._incomplete = 0
-        """How many calls in a row were made within a step."""
+        """The number of consecutive calls that were made in the middle of a step."""
         self._folders: list[str] = []
         self._reused: set[str] = set()
 
@@ -176,7 +179,7 @@ class Copies:
         """
         copies = self._open(store)
         if self.found_for(store) is not None:
-            # From now on, `load` must not go back to the copy from before the restart.
+            # From now on, `load` must not return the snapshot from before the restart.
             copies.found = None
         if self._new_files:
             self._hand_over()
@@ -200,7 +203,7 @@ class Copies:
             control.mark(control.COPIED)
 
         def say_goodbye() -> None:
-            # Otherwise the server of another host would wait for a restart.
+            # Without this message, a remote host's fork server would wait for a restart.
             with channel, suppress(OSError):
                 send(channel, {})
 

@@ -39,7 +39,7 @@ class Stepping(EntryPoint):
         self._all_samples = self._loops.all_samples
         """The samples that this worker and all workers had processed at the rule's last step."""
         self._exchanges: dict[Optimizer | None, int] = defaultdict(int)
-        """The number of exchanges at the last step of each optimizer, and of any (None)."""
+        """The all-reduce count at each optimizer's last step. The key None means any optimizer."""
         self.division = division_for(session.rule)
         self._weighting: Weighting | None = None
         if self.division is not None:
@@ -77,7 +77,7 @@ class Stepping(EntryPoint):
             self._complete_gradients(optimizer)
         step.samples = self._samples_of_step()
         if not step.samples and self._averaging is None:
-            # No hook has dropped the gradients of a repeated batch if the script has set them.
+            # A repeated batch must not count, but no hook zeroes manually assigned gradients.
             for parameter in parameters_of(optimizer):
                 if parameter.grad is not None:
                     parameter.grad = torch.zeros_like(parameter.grad)
@@ -120,7 +120,8 @@ class Stepping(EntryPoint):
             )
         is_missing = averaging.exchanges == self._exchanges[optimizer]
         if not is_missing and averaging.exchanges == self._exchanges[None]:
-            # Several optimizers may follow one backward pass, but not one setting of `.grad` each.
+            # Several optimizers may share one backward pass, but a manually assigned `.grad` still
+            # has to be averaged.
             is_missing = not all(map(gradients.holds, parameters_of(optimizer)))
         if is_missing:
             self._backward.average_by_hand(in_step=True)
@@ -146,7 +147,7 @@ class Stepping(EntryPoint):
             if share is None:
                 share = 1.0
             own = backward.weighted.part_of(float(loss), share)
-            # An optimizer such as LBFGS decides by the loss, so all workers need the same one.
+            # Optimizers such as LBFGS branch on the loss, so all workers need the same value.
             (total,) = averaging.comm.allreduce_scalars([own], "a closure's loss")
             return loss.new_tensor(total / averaging.comm.size)
 

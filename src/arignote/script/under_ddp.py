@@ -28,8 +28,8 @@ def refuse_if_wrapped(module: nn.Module) -> None:
     """Raise a UserError if `module` is wrapped in DDP already."""
     found = list(module.modules())
     if torch.distributed.is_available() and torch.distributed.is_initialized():
-        # A module does not know what contains it, so we search all objects. A wrapper that the
-        # script has dropped must not be among them.
+        # A module has no reference to its wrapper, so search all live objects. Collect garbage
+        # first, so that wrappers that the script has dropped are not found.
         gc.collect()
         found += [one for one in gc.get_objects() if issubclass(type(one), DistributedDataParallel)]
     for one in found:
@@ -58,5 +58,6 @@ def _check(parent: nn.Module, name: str, child: nn.Module | None) -> None:
                 _refuse_if_shared(child, session.module)
 
 
-# While the hook is held, torch calls `_check` whenever a module gets a child, as a new DDP does.
+# While this hook is installed, torch calls `_check` whenever a submodule is registered, which DDP's
+# constructor does.
 _watch = internals.Change(lambda: register_module_module_registration_hook(_check).remove).hold

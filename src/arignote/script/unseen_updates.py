@@ -13,12 +13,12 @@ from arignote.session.batches import Loop
 from arignote.session.record import verdict
 from arignote.session.session import Session
 
-# No measurement set these two. `updates_that_no_hook_sees` in tests/support/worker_checks/habits.py
-# must be noticed with them.
+# These two values are not tuned. They must detect the case `updates_that_no_hook_sees` in
+# tests/support/worker_checks/habits.py.
 _WATCHED_BATCHES = 64
 """The number of batches that are checked at the start of each loop."""
 _LOADS = 1
-"""A single change may be a checkpoint that the script has loaded."""
+"""The number of weight changes to tolerate, since the script may have loaded a checkpoint."""
 
 
 class UnseenUpdates:
@@ -29,9 +29,9 @@ class UnseenUpdates:
         self._progress = -1.0
 
     def before_batch(self, loop: Loop) -> None:
-        """Check for unsynchronized weight updates. Call this before a batch that all ranks have.
+        """Check whether the weights were updated without being synchronized across workers.
 
-        The check may run a collective.
+        Call this only before a batch that all ranks process, because it may run a collective.
 
         Raises:
             UserError: the weights change without an exchange.
@@ -41,12 +41,12 @@ class UnseenUpdates:
         averaging = None if session.rule.exchanges_weights else session.averaging
         if averaging is None:
             progress = record.steps
-            # Between two epochs, a script may load a checkpoint, which is no unseen update.
+            # Skip the first batch, since a script may load a checkpoint between epochs.
             first = 1
         else:
             progress = averaging.exchanges
-            # Short epochs only show an update across their ends. A checkpoint that is loaded there
-            # does no harm, because the comparison of bsp tells it apart from drift.
+            # With very short epochs, an update is only visible across an epoch boundary. Loading a
+            # checkpoint there is harmless, because bsp's drift check finds equal weights.
             first = 0
         is_watched = first <= loop.taken < _WATCHED_BATCHES and torch.is_grad_enabled()
         if progress != self._progress or not is_watched:

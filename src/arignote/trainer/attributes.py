@@ -198,7 +198,7 @@ class Attributes:
         self._note_built()
 
     def _note_built(self) -> None:
-        """Record the stateful objects that exist after `build`, and so also after a restart."""
+        """Record the stateful objects created by `build`, which a restart will create again."""
         for name, value in self._values().items():
             self._built.update(_with_state(value, (name,), set()))
 
@@ -206,7 +206,7 @@ class Attributes:
         return {name: value for name, value in self._values().items() if torch.is_tensor(value)}
 
     def _state_of(self, values: dict[str, Any], tensors: Mapping[str, Any]) -> dict[str, Any]:
-        """Bundle encoded attribute values with information on how to restore each of them."""
+        """Return a state dict with the encoded attribute values and how to restore each value."""
         now = self._own_tensors()
         return {
             "values": values,

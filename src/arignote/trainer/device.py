@@ -49,7 +49,7 @@ def with_device_defaults(
         fast = fast and not (module is not None and recurrent_layers(module))
         train = train.model_copy(update={"precision": "bf16" if fast else "fp32"})
     if not train.validation_batch_size:
-        # What fits into a GPU for training also fits for validation.
+        # A batch size that fits in GPU memory during training also fits during validation.
         size = min(train.batch_size, _VALIDATION) if accelerator.is_gpu(device) else _VALIDATION
         train = train.model_copy(update={"validation_batch_size": size})
     if optimizer.fused is None:

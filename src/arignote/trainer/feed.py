@@ -46,8 +46,8 @@ class Feed(ABC):
     def prefetch(self, split: Split, requests: Iterable[SampleRequest]) -> None:  # noqa: B027
         """Load these batches in the background, in this order, and drop earlier requests.
 
-        Call it after `load`, when the time no longer counts as waiting, because a loader may wake
-        up on the worker's own core.
+        Call this after the time of `load` has been recorded. A loader process may wake up on the
+        worker's core, and that delay should not count as waiting for data.
         """
 
     @abstractmethod
@@ -194,7 +194,7 @@ class Copy:
         """Make the current stream wait for the copy, and return the batch on the device."""
         self._order_after()
         for tensor in self._batch:
-            # The copy stream allocated it, and must not reuse it while this stream needs it.
+            # The copy stream allocated this memory, and must not reuse it while it is needed here.
             keep_for_current_stream(tensor)
         return self._batch
 
@@ -203,7 +203,7 @@ def check_mixing(model: object, settings: Settings) -> None:
     """Check that `model` can train on the class probabilities that `train.mix` produces.
 
     Raises:
-        UserError: it loads its own batches, or its own loss may not accept probabilities.
+        UserError: the model loads its own batches, or its custom loss may not accept probabilities.
     """
     mix, name = settings.train.mix, type(model).__name__
     if mix == "none":
@@ -280,7 +280,7 @@ class DeviceTransform:
         inputs, targets = (tensor.to(self.device, non_blocking=True) for tensor in batch)
         if self.statistics is not None:
             mean, deviation = self.statistics
-            # The result is bitwise identical to that of `data.images.normalize`.
+            # This gives bitwise the same result as `data.images.normalize`.
             inputs = inputs.permute(0, 3, 1, 2).float().sub_(mean).div_(deviation)
         inputs, targets = self._widened(inputs), self._widened(targets)
         if self.channels_last and inputs.ndim == 4:

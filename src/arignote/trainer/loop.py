@@ -164,9 +164,9 @@ class Trainer:
         return min(stops)
 
     def _train(self, step: int, part: int) -> bool:
-        """Train on shard `part` of one global batch, and return whether to stop.
+        """Train on this worker's shard of a global batch, and return whether the run should stop.
 
-        `step` is counted from `self.position`.
+        `part` is the index of the shard, and `step` is relative to `self.position`.
         """
         position, recorder, task = self.position, self.recorder, self.task
         recorder.start()
@@ -220,7 +220,8 @@ class Trainer:
 
     def _call_back(self) -> None:
         task, position, saver = self.task, self.position, self.saver
-        # If the run ends here, this step is saved with what the callback has done to the weights.
+        # If the run ends here, the checkpoint includes the callback's changes to the weights, and
+        # the validation metrics no longer apply to it.
         may_be_saved = saver.validated_at == position.steps != saver.saved_at
         before = self._checksum() if may_be_saved else 0
         with self.engine.following(task.replica):

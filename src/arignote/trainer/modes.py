@@ -43,7 +43,7 @@ def set_modes(module: nn.Module, in_eval: Collection[str]) -> None:
     """Put the layers with these names into eval mode, and all others into training mode."""
     names = set(in_eval)
     module.train()
-    # Parents come first. A layer may override `train`, so we do not just set the flags.
+    # Parents are visited first. Call `train` instead of setting the flag, as it may be overridden.
     for name, layer in module.named_modules():
         if layer.training == (name in names):
             layer.train(name not in names)

@@ -64,7 +64,7 @@ def open_on_all(
                 "data() is waiting for the other workers, so they will call data() now. Normally, "
                 "they wait until the first worker has finished its call."
             )
-        # A leader that waits inside `data()` would never hear of an error.
+        # A worker that is blocked in a collective inside `data()` could not receive the error.
         with reading_own_files(comm, _WHAT, alone=leader_waits), turns.leading():
             dataset = data()
         turns.close()
@@ -105,7 +105,7 @@ def _join_shards(dataset: Dataset, comm: Communicator) -> Iterator[str]:
         _, subset = selections(dataset).get(split, (None, None))
         own = [0, 0] if subset is None else [len(subset), len(subset.dataset)]  # type: ignore[arg-type]
         counts, sizes = zip(*comm.allgather_object(own, what), strict=True)
-        # Shards may be cut or padded to one length.
+        # Allow for shards that were truncated or padded to the same length.
         if len(set(sizes)) > 1 or subset is None or abs(sum(counts) - sizes[0]) >= comm.size:
             continue
         holders = torch.zeros(sizes[0])
@@ -155,7 +155,10 @@ def _other_classes(
 
 
 def _other_samples(dataset: Dataset, comm: Communicator) -> Iterator[str]:
-    """Yield a warning if a worker's samples differ from worker 0's at the same indices."""
+    """Spot-check a few samples, and yield a warning if they differ between the workers.
+
+    Only the checksums from `_sums` are compared, so other differences go unnoticed.
+    """
     first, *others = comm.allgather_object(_sums(dataset), "the comparison of the samples")
     for peer, its in zip(comm.peers[1:], others, strict=True):
         pairs = zip(first, its, strict=False)
@@ -181,7 +184,8 @@ def _sums(dataset: Dataset) -> list[float]:
             batch = as_batch(dataset.validation_batch(index))
             tensors += tensors_in([batch.inputs, batch.targets])
     sums = [float(tensor.double().nan_to_num(0, 0, 0).abs().sum()) for tensor in tensors]
-    # Two shards of sorted data have the same targets. Single bytes are not close unless equal.
+    # Different shards of sorted data can have the same targets, so include the subset indices.
+    # Their checksum is split into bytes so that the approximate comparison is exact for it.
     return [*checksum_of_subsets(dataset).to_bytes(4, "little"), *sums]
 
 

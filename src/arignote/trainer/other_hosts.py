@@ -15,7 +15,11 @@ from arignote.comm.base import Communicator
 
 
 def own_run_folder(folder: Path) -> Path:
-    """Return the run directory, remapped to this user's home directory if it is not writable."""
+    """Return the path of the run directory on this host.
+
+    A path under the launcher's home directory that is not writable here is remapped to this user's
+    home directory.
+    """
     home = os.environ.get(HOME_VARIABLE)
     if home and folder.is_relative_to(home) and why_unwritable(folder):
         return Path.home() / folder.relative_to(home)

@@ -94,14 +94,15 @@ def _rows(parts: Sequence[Any], samples: list[int], widths: set[int]) -> torch.T
     """Concatenate `parts` if their first dimension is the batch dimension, or else return None.
 
     Args:
-        widths: sizes of the second dimension that do not suggest that it is the batch dimension.
+        widths: expected sizes of dimension 1, such as the number of classes. If dimension 1 has
+            another size that equals the batch size, the batch dimension is ambiguous.
     """
     if len(parts) == 1:
         only: torch.Tensor | None = parts[0]
         return only
     if any(part is None or not part.ndim or part.shape[1:] != parts[0].shape[1:] for part in parts):
         return None
-    # With several rows for each sample, such as those of two views, their order is unknown.
+    # If a sample has several rows (for example, two augmented views), their order is unknown.
     if [len(part) for part in parts] != samples:
         return None
     # With equal batch sizes, a (T, N, K) tensor or an (N, N) similarity matrix can look
@@ -228,10 +229,10 @@ class Accumulated:
         self._metrics: dict[str, list[Any]] = {}
         self._updates: dict[int, int] = {}
         self.examples: dict[str, Any] = {}
-        """After `take`, a copy of each metric."""
+        """A copy of each metric object, which is set by `take`."""
 
     def add(self, metrics: Mapping[str, Any], outputs: Any, batch: Batch) -> None:
-        """Track the metrics, and update any that the model did not update for this batch."""
+        """Register a batch's torchmetrics objects, updating any that the model did not update."""
         before = dict(self._updates)
         for name, metric in metrics.items():
             known = self._metrics.setdefault(name, [])

@@ -24,7 +24,7 @@ _PREFIX = "module."
 
 
 def load_pretrained(path: Path, replica: Replica) -> dict[str, list[str]]:
-    """Load a file's matching tensors into the model, and return the `match_tensors` report.
+    """Load the tensors in a file that match the model by name and shape, and return a summary.
 
     Raises:
         UserError: the file cannot be read, or no tensor matches.
@@ -64,9 +64,9 @@ def match_tensors(
 def read_weights(path: Path) -> dict[str, torch.Tensor]:
     """Read the named tensors of a .safetensors file, or of a file written by torch.save.
 
-    The latter may only contain tensors and plain containers, so no code in it can run. The state
-    dict may be nested in {"state_dict": ...} or {"model": ...}, and the prefix `module.` of all
-    names is removed.
+    A torch.save file is loaded with `weights_only=True`, so it cannot run code. The state dict may
+    be nested under the key "state_dict" or "model". If all names start with `module.`, that prefix
+    is removed.
 
     Raises:
         UserError: the file cannot be read, or has no named tensors.
@@ -82,7 +82,7 @@ def read_weights(path: Path) -> dict[str, torch.Tensor]:
             "Arignote does not unpickle. Save only the model's state_dict()."
         ) from None
     except Exception as error:
-        # For damaged files torch raises many types, with several sentences or none.
+        # For a corrupted file, torch raises various exception types, with long or empty messages.
         reason = str(error).partition("\n")[0].partition(". ")[0] or type(error).__name__
         raise UserError(
             f"cannot read train.weights {path} ({reason}). Download or copy the file again."

@@ -43,7 +43,7 @@ def rebuild_if_outdated(settings: Settings, task: Task, engine: Engine) -> None:
         # The old memory may be shared with other workers.
         parameter.data = values
     if logical is not None:
-        logical.state_dict()  # It takes its buffers out of the model.
+        logical.state_dict()  # Saves the active logical worker's buffers as a side effect.
     buffers = {name: buffer.clone() for name, buffer in task.replica.buffer_state().items()}
 
     is_on_cpus = not (old.exchange.is_on_gpus or old.exchange.is_mixed)
@@ -66,7 +66,7 @@ def rebuild_if_outdated(settings: Settings, task: Task, engine: Engine) -> None:
         logical.follow(rule, task.replica)
     sum_with(task.replica.module, rule)
     rule.start(task.replica)
-    # Starting has given all workers the buffers of worker 0.
+    # `rule.start` broadcast worker 0's buffers, so restore this worker's local buffers.
     task.replica.load_buffer_state(buffers)
     Driver(rule).continue_at(old.steps)
     engine.rule = rule

@@ -61,13 +61,13 @@ class Saver:
     """See `comm.location.computed_with`."""
     memory: MemoryStore
     resuming: bool
-    """Whether to resume from the newest undamaged checkpoint, unless a state in memory is newer."""
+    """Whether to resume from the latest valid checkpoint, unless a snapshot in memory is newer."""
     saved_at: int = -1
     """Step of the newest checkpoint."""
     problem: str = ""
     """Why the last checkpoint was not saved; empty if it was."""
     validated_at: int = -1
-    """The step whose weights `Position.validation` describes."""
+    """The step at which the metrics in `Position.validation` were computed."""
 
     def save(self, position: Position) -> None:
         """Save a checkpoint, or warn and continue if that fails. All ranks must call this.
@@ -133,7 +133,7 @@ class Saver:
         common["rule"] = own["rule"].pop("common")
         (own if rule.optimizer_is_local else common)["optimizer"] = replica.optimizer_state()
         with self.engine.consensus(replica):
-            # Copy them, because the replica holds this worker's own values again afterwards.
+            # Clone the weights, because leaving the context restores this worker's local values.
             tensors = replica.named_tensors() if with_weights else {}
             weights = {name: tensor.clone() for name, tensor in tensors.items()}
         return State(weights, common, own)
@@ -146,7 +146,7 @@ class Saver:
         """Return this worker's local state, excluding the optimizer. All ranks must call this."""
         replica = self.task.replica
         return {
-            # The rule comes first: it may finish transfers, which the recorder counts.
+            # Query the rule first, since it may finish transfers that the recorder must count.
             "rule": self.engine.rule.state_dict(),
             "random": random_state(),
             "recorder": self.engine.rule.recorder.state_dict(),
@@ -165,7 +165,7 @@ class Saver:
         ranking = Ranking(task.best_by, task.higher_is_better, task.warn)
         metric = ranking.metric_in(position.validation)
         value, (_, best, best_metric) = position.validation[metric], self.store.best()
-        # A resumed run may have another `best_by`.
+        # Ignore the stored best value if the run was resumed with a different `best_by`.
         if ranking.is_better(metric, value, best if best_metric in ("", metric) else math.nan):
             try:
                 self.store.note_best(step, value, metric)
@@ -182,7 +182,7 @@ class Saver:
         """
         self._refuse_unwritable_folder()
         self._refuse_run_of_other_hosts()
-        # Keep no reference to the state in memory once it is loaded: it may be large.
+        # Drop the store's reference to the snapshot, so that its memory is freed after loading.
         copy, self.memory.found = self.memory.found, None
         if not self.resuming and copy is None:
             return None
@@ -209,7 +209,7 @@ class Saver:
         replica.load_named_tensors(weights)
         replica.publish_parameters()
         changes = self._load_own(saved)
-        # If a worker cannot load its part, all must fail before anything in the folder changes.
+        # If any worker cannot load its state, all must fail before the run directory is modified.
         self.store.comm.synchronize("loading a checkpoint")
         step = int(common["position"]["steps"])
         self.engine.events.event("resume", checkpoint=name, step=step, changes=changes)
@@ -312,10 +312,10 @@ class Saver:
             return
         for key, kind_of_item in (("classes", "class"), ("vocabulary", "token")):
             then, now = card.get(key, ()), self.task.data_card().get(key, ())
-            # A class may get a new name, but no name may get a new number.
+            # Renaming a class is allowed, but an existing name must keep its index.
             numbers = {text: number for number, text in enumerate(now)}
             if len(numbers) != len(now):
-                continue  # A name that occurs twice has no single number.
+                continue  # A duplicate name has no unique index.
             for number, text in enumerate(then):
                 if numbers.get(text, number) != number:
                     raise CheckpointError(
@@ -325,13 +325,17 @@ class Saver:
                     )
 
     def _changes(self, common: Any, stored: stored_settings.Stored) -> list[str]:
-        """List how the resumed run's settings and hardware differ from the checkpoint's."""
+        """List the main differences between the resumed run and the run that saved the checkpoint.
+
+        Only the worker count, the hardware and torch version, and the `run`, `train`, `optimizer`
+        and `schedule` settings are compared. A change in the global batch size is listed too.
+        """
         before, now = int(common["workers"]), self.store.comm.size
         changes = (
             [f"{now} worker{'s' if now > 1 else ''} instead of {before}"] if before != now else []
         )
         settings, old_settings = self.settings.model_dump(), stored.settings
-        # With equal defaults, the specs of a user's own classes are compared as they are written.
+        # If the defaults are unchanged, compare the specs of custom classes exactly as written.
         if stored.defaults != defaults_of(settings):
             old_settings = with_defaults(old_settings, stored.defaults)
         for section in ("run", "train", "optimizer", "schedule"):

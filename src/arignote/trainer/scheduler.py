@@ -71,9 +71,9 @@ class DynamicScheduler(BatchScheduler):
         self._recorder = recorder
         self._counter = open_counter(comm, prefetch=prefetches)
         self._first = 0
-        """Number of the first part of this `run`."""
+        """The counter value of the first batch shard in the current call to `run`."""
         self._strides: deque[int] = deque(maxlen=2)
-        """Parts taken by all workers during each of this worker's last two parts."""
+        """How far the shared counter advanced during each of this worker's last two batches."""
 
     def run(self, steps: int, train: TrainPart) -> tuple[int, bool]:
         parts = self._comm.size
@@ -214,7 +214,7 @@ class Sampler:
             last = 0 if self.drops_last else size % step
             return min(full) >= least and (not last or min(counts_like(full, last)) >= least)
 
-        # Try the smaller size first, because it is sure to fit in memory.
+        # Try the smaller size first, because it needs no more memory than the current one.
         sizes = (asked + sign * distance for distance in range(1, size) for sign in (-1, 1))
         return next((one for one in sizes if one > 0 and works(one)), None)
 
@@ -240,7 +240,7 @@ class Sampler:
         """Yield this worker's upcoming batches, as far as they are known, for prefetching.
 
         Args:
-            next_part: with an asynchronous rule, the (consumed, part) that it has already taken.
+            next_part: with an asynchronous rule, the (consumed, part) that this worker has claimed.
         """
         if not self._is_synchronous:
             if next_part is not None and len(indices := self.indices(epoch, *next_part)):
@@ -260,13 +260,13 @@ class Sampler:
 class Balance:
     """Splits the global batch in proportion to the workers' measured speeds.
 
-    Synchronous workers wait for the slowest one. So that all need the same time, worker i, which
+    Synchronous workers wait for the slowest one. To equalize their step times, worker i, which
     processes s_i samples per second, gets the share
 
         share_i = s_i / sum_j s_j,    but at least about a quarter of an equal share.
 
-    The exchange weights each worker by its samples, so the update is still that of the global
-    batch. New shares are averaged with the old ones, so that a single slow step has little effect.
+    The exchange weights each worker by its samples, so the update still equals the global batch's
+    update. New shares are averaged with the old ones, so that a single slow step has little effect.
     """
 
     def __init__(self, comm: Communicator) -> None:

@@ -31,7 +31,7 @@ class Scores:
 
     Attributes:
         outputs: the module's outputs for the inputs of the last batch.
-        is_ambiguous: whether the loss called it several times, and never with those inputs.
+        is_ambiguous: whether the loss called the module several times, but never on those inputs.
     """
 
     def __init__(self, module: nn.Module, *, mixes: bool) -> None:
@@ -67,7 +67,7 @@ class Scores:
         """Return the target classes and a mask of valid targets, or None if no logits match."""
         scores = self._scores()
         if self._mixes and targets.is_floating_point():
-            # The class with the larger share of a mixed sample counts as the right one.
+            # For a mixed sample, the class with the highest probability counts as correct.
             targets = targets.argmax(dim=-1)
         if scores is None or scores.shape[:-1] != targets.shape or targets.is_floating_point():
             return None
@@ -95,7 +95,7 @@ class Scores:
         """Return the captured logits, of shape (N, K) or (N, T, K), or None if there are none."""
         scores, shapes = self.outputs, (2, 3)
         if isinstance(scores, Mapping):
-            # Hugging Face's language models shift the labels of tokens, and its taggers do not.
+            # Skip per-token logits: Hugging Face language models shift labels, but taggers do not.
             scores, shapes = scores.get("logits"), (2, 2)
         fits = isinstance(scores, torch.Tensor) and scores.ndim in shapes
         return scores if fits and not self.is_ambiguous else None
@@ -109,9 +109,9 @@ def _outputs_for(batch: Batch, calls: list[_Call]) -> tuple[Any, bool]:
     if len(calls) < 2:
         return calls[0].outputs if calls else None, False
     inputs = tensors_in(batch.inputs)[0]
-    # A call with further arguments, such as a mask, is less likely to be the plain one.
+    # Prefer calls with fewer arguments, since extras such as a mask suggest an auxiliary pass.
     plain_first = sorted(calls, key=lambda call: len(call.arguments))
-    # Comparing values makes the host wait for a GPU, so it comes second.
+    # Compare by identity first, because comparing values forces a GPU synchronization.
     for is_same in (operator.is_, _has_values_of):
         for call in plain_first:
             if any(is_same(inputs, given) for given in tensors_in(call.arguments)):

@@ -1,4 +1,4 @@
-"""Explain the failure of a batch with a single sample, which batch norm cannot normalize."""
+"""Give a clear error if training fails on a single-sample batch, as it does with batch norm."""
 
 from __future__ import annotations
 

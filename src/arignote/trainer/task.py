@@ -29,7 +29,7 @@ from arignote.trainer.feed import check_mixing
 
 
 class Validated(NamedTuple):
-    """The result of a validation, which is equal on all workers."""
+    """The metrics and sample count of a validation pass, which are identical on all workers."""
 
     metrics: dict[str, float]
     samples: int
@@ -76,7 +76,10 @@ class Task(ABC):
         return {}
 
     def chance(self) -> tuple[float, int] | None:
-        """Return the last validation's majority-class accuracy and target count, if known."""
+        """Return the accuracy of always predicting the most frequent class, if it is known.
+
+        The result is a tuple of that accuracy and the number of targets in the last validation.
+        """
         return None
 
     def epoch_ended(self, epoch: int, metrics: dict[str, float]) -> bool:
@@ -106,7 +109,7 @@ class Task(ABC):
 
         Args:
             consumed: position in the epoch before this step.
-            part: which part of the step this worker trains on, 0 <= part < workers.
+            part: the index of this worker's shard of the global batch, 0 <= part < workers.
             next_part: (consumed, part) of this worker's next batch, if an asynchronous rule has
                 already chosen it.
         """
@@ -123,7 +126,7 @@ class Task(ABC):
     def validate(self, recorder: Recorder, stopping: Callable[[], bool]) -> Validated | None:
         """Validate on this worker's shard of the validation set. All ranks must call this.
 
-        It ends early once `stopping()` is true, and may return None then.
+        Validation ends early once `stopping()` is true, in which case the result may be None.
         """
 
     def state_dict(self) -> dict[str, Any]:
@@ -134,7 +137,10 @@ class Task(ABC):
         """Restore the state returned by `state_dict`."""
 
     def layout(self) -> dict[str, Any]:
-        """Return metadata to restore before the weights, such as which parameters are trainable."""
+        """Return checkpoint metadata, such as which parameters are trainable.
+
+        On resume, this metadata is restored before the weights.
+        """
         return {}
 
     def load_layout(self, layout: dict[str, Any] | None) -> None:
@@ -263,8 +269,8 @@ class ContractTask(Task):
             )
         self.model.epoch = epoch
         if not (consumed and hasattr(self.model, "shared_lr")):
-            # Skipped on a mid-epoch resume: the checkpoint has the rate, which must not decay
-            # twice.
+            # Skipped on a mid-epoch resume: the checkpoint has the learning rate, which must not
+            # decay twice.
             self.model.adjust_hyperp(epoch)
         self._reset("train")
         self._count = consumed // self._workers
@@ -280,7 +286,7 @@ class ContractTask(Task):
     ) -> StepInput:
         """Call the model's `train_iter`, which computes gradients and updates the weights.
 
-        Each worker has its own batches, and trains on them in order, whichever `part` it takes.
+        `part` is ignored, because each worker trains on its local batches in order.
         """
         self.model.train_iter(self._count % self._steps() // self._n_subb, recorder)
         self._count += 1
@@ -297,7 +303,7 @@ class ContractTask(Task):
             if stopping() or self.model.val_iter(count // self._n_subb, recorder) == "stop":
                 break
         own = recorder.take_validation_sums()
-        # Workers without a batch don't know the names of the model's own metrics.
+        # A worker without a validation batch does not know the names of the custom metrics.
         every = self._comm.allgather_object(own, "the results of a validation")
         fields = dict.fromkeys(field for theirs in every for field in theirs)
         sums = {field: math.fsum(theirs.get(field, 0.0) for theirs in every) for field in fields}

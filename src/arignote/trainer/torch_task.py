@@ -130,14 +130,14 @@ class TorchTask(Task):
         self._has_stepped = False
         self._bad_input_reported = False
         self._is_weighted: bool | None = None
-        """Whether the model calls `weighted`; None until the workers have told each other."""
+        """Whether the model calls `weighted`, or None until the workers have exchanged counts."""
         self._counts: list[float] | None = None
         """The global counts for `_weigh`, if they were precomputed for logical workers."""
         self._to_inspect = _INSPECTED_BATCHES
         if settings.train.compile:
             # A logical worker's compiled code must not depend on the shapes its process has seen.
             module.compile(dynamic=None if logical is None else False)
-        # Before the seed is set, because reading a sample may draw random numbers.
+        # Do this before seeding the worker, because reading a sample may draw random numbers.
         self._card = DataCard.of(self.dataset).as_dict()
         has_dicts = isinstance(self._first_samples(1), DictBatch)
         self.feed = open_feed(
@@ -209,7 +209,7 @@ class TorchTask(Task):
         buffers = {name: buffer.clone() for name, buffer in buffers_of(module).items()}
         # A frozen head would be missing from the graph.
         frozen = [p for p in module.parameters() if p.is_floating_point() and not p.requires_grad]
-        # Batch norm needs two samples. These are normalized, whatever the feed will yield.
+        # Batch norm needs two samples. They come normalized, so skip on-device normalization.
         batch = replace(self.transform, statistics=None)(self._first_samples(2))
         for parameter in frozen:
             parameter.requires_grad_(True)
@@ -227,7 +227,7 @@ class TorchTask(Task):
         return [name for name, parameter in parameters if parameter.requires_grad]
 
     def layout(self) -> dict[str, Any]:
-        # As long as the model has not frozen or unfrozen anything, its `build` decides.
+        # Until the model freezes or unfreezes a layer, `build` determines what is trainable.
         trained = self._laid_out if self.replica.was_rebuilt else []
         return {
             "trained": trained,
@@ -240,7 +240,7 @@ class TorchTask(Task):
         # Runs from 0.9.0 and earlier do not have this key, and ignored `drop_last`.
         follows = (layout or {}).get("follows_drop_last")
         self._follow_drop_last(follows=bool(follows))
-        # A checkpoint does not tell 0.9.0 from 0.8.0, whose epochs were whole.
+        # We cannot tell a 0.9.0 checkpoint from one of 0.8.0, whose epochs covered all the data.
         if follows is None and "train" in getattr(self.dataset, "_ignored_samplers", ()):
             self._data_warnings.append(
                 "if this run was saved by Arignote 0.9.0, its earlier epochs covered only one "
@@ -254,7 +254,7 @@ class TorchTask(Task):
             trained = set(layout["trained"])
             for name, parameter in module.named_parameters():
                 parameter.requires_grad_(name in trained)
-            # Even if they are those of `build` again, the replica must be one that was rebuilt.
+            # Force a rebuild as in the saved run, even if these parameters match `build`'s.
             self._laid_out = []
 
     def is_outdated(self) -> bool:
@@ -264,7 +264,7 @@ class TorchTask(Task):
         """Rebuild the model replica, and carry the optimizer state over to the new optimizer."""
         old = self.replica
         old.disable_flat_gradients()
-        # `optimizer` may also create an EMA, which must go on as it was.
+        # `Model.optimizer` may also create an EMA, which must keep its current state.
         with self.attributes.unchanged():
             self._build_replica(route)
         self.replica.take_over(old, optimizer_state)
@@ -292,8 +292,8 @@ class TorchTask(Task):
         if not self.model.module.training:
             self._set_modes(self._in_eval)
         if self.settings.train.deterministic and any(one.dropout for one in self._cudnn_layers):
-            # cuDNN's dropout has a state that no checkpoint holds. Whenever the generator was set,
-            # torch draws that state from it again.
+            # cuDNN's dropout state is not checkpointed. Setting the RNG state makes torch derive
+            # the dropout state from the RNG again, so that a resumed run gets the same masks.
             accelerator.set_random_state(accelerator.random_state())
         return self.loss(batch)
 
@@ -344,7 +344,7 @@ class TorchTask(Task):
         return explaining_one_sample(self.sampler, consumed) if samples == 1 else nullcontext()
 
     def begin_turns(self, epoch: int, consumed: int) -> None:
-        """Precompute the counts (such as tokens) for a weighted loss with an extra forward pass.
+        """Count the items (such as tokens) that weight the loss, using an extra forward pass.
 
         The first backward pass needs the counts of all logical workers, even those that run later.
         """
@@ -463,7 +463,7 @@ class TorchTask(Task):
             if not terms and self.replica.gradient_comm is not None and self.comm.rank == 0:
                 call = f"self.weighted(loss, (batch.targets != {skipped}).sum())"
                 logger.warning(padding_warning(f"return {call} from Model.loss", skipped))
-        # The reported losses are averaged by rows, so the counts must be part of their values.
+        # Logged losses are averaged per sample, so fold the count-based weights into the value.
         scaler = self.replica.scaler
         scale = scaler.get_scale() if terms and scaler is not None else 1.0
         excess = sum(part * (term.factor - 1) for part, term in zip(parts, terms, strict=True))
@@ -512,7 +512,7 @@ class TorchTask(Task):
         else:
             self._weigh([], 0)
         if self.replica.scaler is not None:
-            # The update needs the scale, which only exists once it has been used.
+            # The update needs the loss scale, which GradScaler only creates on first use.
             self.replica.scaler.scale(torch.zeros((), device=self.device))
 
     def _set_rate(self, epochs_done: float) -> None:

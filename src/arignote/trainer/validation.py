@@ -68,7 +68,7 @@ class _Part:
     classes: Counter[str] = field(default_factory=Counter)
     pieces: list[Piece] = field(default_factory=list)
     not_whole: str = ""
-    """Why `pieces` are missing."""
+    """Why `pieces` could not be collected, or empty if they were."""
     states: dict[str, list[list[torch.Tensor]]] = field(default_factory=dict)
     averages_own: bool = False
 
@@ -205,7 +205,7 @@ class Validation:
         if not any(part.states for part in parts):
             return {}
         values = {}
-        # Worker 0 has the first batch, and so it has seen every metric.
+        # Worker 0 always gets the first batch, so it has an instance of every metric.
         if self._task.comm.rank == 0:
             for name, metric in self._examples.items():
                 states = [state for part in parts for state in part.states.get(name, ())]
@@ -218,7 +218,7 @@ class Validation:
     ) -> tuple[dict[str, float], str]:
         """Call `Model.metrics` on the whole validation set, and return its results and any error.
 
-        All ranks must call this, so that they all have any state that the method stores.
+        All ranks must call this, so that any state that `metrics` stores is the same everywhere.
         """
         values, why_not = {}, next((part.not_whole for part in parts if part.not_whole), "")
         pieces = [piece for part in parts for piece in part.pieces]
@@ -243,7 +243,7 @@ class Validation:
                 values[name] = own_metrics.computed(accumulated.examples[name], states)
             return {name: own_metrics.number(self._model, name, v) for name, v in values.items()}
         except Exception as error:
-            # If it fails for a single batch too, that error ends the run.
+            # Fall back to per-batch calls. If `metrics` fails there too, that error ends the run.
             text = str(error) if isinstance(error, ArignoteError) else repr(error)
             raise NotWholeError(f"it raised {' '.join(text.split())[:120]}") from None
 

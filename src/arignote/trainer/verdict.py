@@ -22,7 +22,7 @@ def no_better_than_chance(
     if chance is None or not math.isfinite(metrics.get("error", math.nan)):
         return ""
     (share, targets), accuracy = chance, 1 - metrics["error"]
-    # A guess may be lucky by two standard deviations, which says nothing for a handful of targets.
+    # Allow two standard deviations for luck, but cap the margin, which is huge for few targets.
     luck = 2 * math.sqrt(share * (1 - share) / targets)
     if accuracy > share + min(luck, (1 - share) / 4):
         return ""

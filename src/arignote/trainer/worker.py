@@ -86,7 +86,7 @@ def main(arguments: list[str]) -> None:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         run_folder, flags = Path(arguments[0]), arguments[1:]
         settings = read_settings(run_folder)
-        # Start it before MPI and CUDA: a process that uses either must not be forked.
+        # Start the loader server first, because forking is unsafe once MPI or CUDA is in use.
         server = ServerProcess() if loader_count(settings) > 0 else None
         groups = open_groups(settings.launch.start_timeout_seconds)
         rank = groups.whole.rank
@@ -132,9 +132,9 @@ def read_settings(run_folder: Path) -> Settings:
     Raises:
         UserError: the settings are not available on this host.
     """
-    # Programs that the model starts must not inherit them.
+    # Remove the environment variable, so that the model's subprocesses do not inherit it.
     sent = os.environ.pop(SETTINGS_VARIABLE, "")
-    # The launcher has just written them, so they need no upgrade.
+    # The launcher has just written the settings, so they are already in the current format.
     layer = parse_toml(json.loads(sent)) if sent else read_toml(_launchers_file(run_folder))
     version_of(layer, run_folder / NEXT_CONFIG_FILE)
     layer.pop(SECTION, None)
@@ -145,8 +145,8 @@ def _launchers_file(run_folder: Path) -> Path:
     """Return the path of the settings file that the launcher wrote to the run directory.
 
     Raises:
-        UserError: this host cannot see the file. Worker 0 must, since the launcher reads its
-            events.
+        UserError: this host cannot see the file. Worker 0 must share the run directory with the
+            launcher, which reads the event log from it.
     """
     config = run_folder / NEXT_CONFIG_FILE
     if not config.is_file():
@@ -286,7 +286,7 @@ def _build_task(
 
 
 def _load_pretrained(settings: Settings, task: Task, comm: Communicator) -> dict[str, Any]:
-    """Load `train.weights` on worker 0, which broadcasts them later, and return a summary."""
+    """Load the pretrained weights (`train.weights`) on worker 0, and return a summary."""
     if not settings.train.weights:
         return {}
     if not isinstance(task, TorchTask):

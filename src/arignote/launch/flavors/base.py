@@ -80,7 +80,7 @@ class Flavor(ABC):
     forwards_all: bool = False
     """Whether the launcher forwards its whole environment to the workers on all hosts."""
     names_first_failure: bool = False
-    """Whether `death` never names a process that the launcher killed after another one failed."""
+    """Whether `death` always reports the original failure, not a process killed during cleanup."""
     noise_on_stdout: bool = False
     """Whether the launcher may also print its messages to stdout."""
     interrupt: signal.Signals = control.INTERRUPT
@@ -95,7 +95,7 @@ class Flavor(ABC):
         return False
 
     def ends_noise(self, lines: list[str]) -> bool:
-        """Return whether the buffered lines are a complete launcher message or are user output."""
+        """Return whether the buffer holds either a complete launcher message or user output."""
         return True
 
     def is_noise(self, lines: list[str]) -> bool:

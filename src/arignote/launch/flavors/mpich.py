@@ -62,7 +62,7 @@ class MPICH(Flavor):
         return alone or not line.strip() or line.startswith((_RULE, _ABORT, _EPILOGUE))
 
     def ends_noise(self, lines: list[str]) -> bool:
-        """Return whether the buffered lines are a complete Hydra message or are user output."""
+        """Return whether the buffer holds either a complete Hydra message or user output."""
         body = _body(lines)
         if not body:
             return False

@@ -28,14 +28,16 @@ _ETHERNET = {
     # If two workers send each other long messages and one starts late, its clear-to-send waits
     # behind the whole message of the other (default fragment: 2 GiB), and the link carries one
     # direction at a time. With short fragments it waits for 512 KiB at most.
-    # Not btl_tcp_links: with two per peer, 3 of 15 runs of 64 workers failed at the start (5.0.11).
-    # Not btl_tcp_sndbuf: the kernel clamps it to net.core.wmem_max, which cost 18 %.
+    # We do not set btl_tcp_links: with two links per peer, 3 of 15 runs with 64 workers failed at
+    # startup (Open MPI 5.0.11). We do not set btl_tcp_sndbuf either: the kernel clamps it to
+    # net.core.wmem_max, which cost 18 %.
     "btl_tcp_rdma_pipeline_frag_size": "131072",
 }
 """MCA parameters for multi-host jobs that use TCP."""
 _ONE_HOST = {
-    # ofi makes MPI_Init sleep for a second where it finds no network; tcp listens on all
-    # interfaces, whatever btl_tcp_if_include says. Debian's own settings exclude uct and openib.
+    # Exclude ofi, which delays MPI_Init by a second if it finds no network, and tcp, which listens
+    # on all interfaces, whatever btl_tcp_if_include says. Debian's own settings exclude uct and
+    # openib.
     "btl": "^ofi,openib,tcp,uct",
 }
 """MCA parameters for single-host jobs."""
@@ -84,7 +86,7 @@ class OpenMPI(Flavor):
         return line.strip().startswith(_RULE) or _ABORTING.match(line) is not None
 
     def ends_noise(self, lines: list[str]) -> bool:
-        """Return whether the buffered lines are a complete Open MPI message or are user output."""
+        """Return whether the buffer holds either a complete Open MPI message or user output."""
         if _ABORTING.match(lines[0]):
             return True
         if len(lines) > 1 and lines[-1].strip().startswith(_RULE):

@@ -37,7 +37,7 @@ _NOISE = (
     "srun: got SIGCONT",
     "srun: launch/slurm:",
     "srun: cluster configuration lacks support for cpu binding",
-    # The job's own option does not count in a step that lists the host of each task.
+    # Harmless: the job's --ntasks-per-node is ignored in a step that lists each task's host.
     "srun: Warning: can't honor --ntasks-per-node",
     "srun: warning: can't honor --ntasks-per-node",
     "slurmstepd",
@@ -60,21 +60,22 @@ class Slurm(Flavor):
         """Return the srun command line for `job`. srun forwards the whole environment itself."""
         place = job.placement
         argv = [job.program, f"--ntasks={place.processes}", f"--cpus-per-task={place.threads}"]
-        # `sbatch --export=NONE` is about the user's shell, not about our variables.
+        # Export everything: `sbatch --export=NONE` is meant for the user's shell, not our settings.
         more = parameters(job, by_mpirun=False).items()
         export = ",".join(["ALL", *(f"OMPI_MCA_{name}={value}" for name, value in more)])
-        # Slurm would ask the others to stop, and wait for half a minute: see `has_failed`.
+        # If a task fails, Slurm would signal the others and wait for half a minute. The supervisor
+        # detects the failure with `has_failed` and stops them itself.
         argv += [f"--mpi={self.pmi}", *_OUTLIVE_TASKS, f"--export={export}"]
         if "SLURM_STEP_ID" in job.launcher_environment:
             # This launcher runs in a step (`srun --pty bash`) that has all cores.
             argv.append("--overlap")
-        # Each worker chooses its own GPU, and NCCL and ipc must see those of its neighbors.
+        # Each worker chooses its own GPU, and NCCL and ipc must see the other local workers' GPUs.
         # On Slurm 22.05, --gpu-bind=none would also show them the GPUs of other jobs.
         unset = binding_variables(job.launcher_environment)
         if unset:
             argv = ["env", *(word for name in unset for word in ("-u", name)), *argv]
         if place.gpus and (unset or "SLURM_GPUS" in job.launcher_environment):
-            # What the job has asked for may not fit the tasks and the nodes of this step.
+            # The job's GPU request may not match the tasks and nodes of this step.
             argv.append(f"--gpus={sum(place.gpus)}")
         if job.bind and place.fits:
             argv.append("--cpu-bind=cores")
@@ -131,7 +132,7 @@ def wanted_pmi(version: str, environment: Mapping[str, str]) -> str:
     chosen = environment.get("SLURM_MPI_TYPE", "none")
     if chosen != "none" and "SLURM_STEP_ID" not in environment:
         return chosen
-    # Cray's MPICH has no Hydra, so with Hydra the MPI is another one, whatever modules are loaded.
+    # Cray's MPICH has no Hydra, so Hydra implies a different MPI even if Cray's module is loaded.
     is_cray = "CRAY_MPICH_DIR" in environment and "HYDRA" not in version
     return "cray_shasta" if is_cray else "pmi2"
 
@@ -155,7 +156,7 @@ def usable_pmi(srun: str, wanted: str) -> str:
             "available plugins."
         )
     name = wanted if wanted in fits else max(fits)
-    # A plugin that is listed may lack a library. --test-only starts nothing.
+    # A listed plugin may still fail to load a library. --test-only checks without starting a task.
     said = _srun(srun, f"--mpi={name}", "--test-only", "--ntasks=1", "true")
     if "Invalid MPI type" in said:
         why = next((line for line in said.splitlines() if "load" in line), said)
@@ -184,7 +185,7 @@ def start_beside(
             "in Slurm versions before 22.05, a second job step would take GPUs away from the "
             "workers"
         )
-    # With the same tasks as the job, and unbound, it has all cores and GPUs of the job.
+    # With the job's task layout and no binding, this step can use all the job's cores and GPUs.
     options = ["--overlap", "--mem=0", "--cpu-bind=none", "--gpu-bind=none", "--mpi=none"]
     srun = subprocess.Popen(
         ["srun", *options, *_OUTLIVE_TASKS, "--export=ALL", *command],

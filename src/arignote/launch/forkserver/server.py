@@ -60,7 +60,7 @@ def main(file: int, launcher: int | None = None) -> None:
     # Compile this kernel once for all workers.
     rows = np.zeros((2, 1), np.float32)
     mean_of_rows(rows, 0, 0, np.float32(1), -1)
-    # So that garbage collection in a child does not copy all shared pages.
+    # Freeze existing objects, so that garbage collection in a child does not copy shared pages.
     gc.collect()
     gc.freeze()
     parent, wait_seconds = os.getpid(), _IDLE_SECONDS
@@ -99,7 +99,7 @@ class Server:
         self._workers: dict[int, socket.socket] = {}
         """The socket to each worker's stub, by the worker's process ID."""
         self._dying: dict[int, float] = {}
-        """For each killed worker's process ID, the deadline until which new workers wait for it."""
+        """Maps each killed worker's PID to the deadline until which new forks wait for its exit."""
         self._wait_seconds = wait_seconds
         """How long to wait for the next stub when none is left."""
         self._restart_seconds = 0.0
@@ -108,7 +108,7 @@ class Server:
         """The (run, rank) pairs of script workers that may start with torch already imported."""
         self._selector = selectors.PollSelector()
         self._selector.register(listener, selectors.EVENT_READ)
-        # The end of a child wakes the selector.
+        # SIGCHLD writes to this pipe, which wakes the selector when a worker exits.
         self._woken, wake = os.pipe()
         os.set_blocking(wake, False)
         self._selector.register(self._woken, selectors.EVENT_READ)
@@ -169,7 +169,7 @@ class Server:
             self._warm |= {(message["run"], message["rank"])} if message["warm"] else set()
 
     def _fork(self, channel: socket.socket, message: Message, files: list[int]) -> None:
-        # The launcher only waits for the killed workers of its own host.
+        # Wait for killed workers to exit, which the launcher only does on the local host.
         while time.monotonic() < max(self._dying.values(), default=0.0):
             time.sleep(0.005)
             self._report_ended()

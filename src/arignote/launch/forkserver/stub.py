@@ -37,8 +37,8 @@ PMI_FILE = "PMI_FD"
 def main(arguments: list[str]) -> None:
     """Ask the fork server for a worker, forward signals to it, and exit with its status."""
     mark(f"{STARTED}{own_rank()}")
-    # Long environments do not fit into one message. A forked worker would stay in the server's
-    # cgroup, where the numbers of the GPUs that Slurm has bound this task to mean other GPUs.
+    # Do not fork if the environment is too large for one message, or if Slurm has bound this task
+    # to GPUs. A forked worker stays in the server's cgroup, where GPU indices differ.
     can_fork = fits(_description(arguments)) and not has_own_gpus(os.environ)
     channel = connect(arguments[0]) if can_fork else None
     if channel is None:
@@ -57,7 +57,7 @@ def main(arguments: list[str]) -> None:
         signal.signal(signal_number, pass_on)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _PASSED_ON)
     ended = receive(channel)
-    # Without an answer the server was killed, and its workers with it.
+    # No response means that the server was killed, which also kills its workers.
     code = -signal.SIGKILL if ended is None else int(ended[0]["code"])
     if code < 0:
         mark(f"{DIED}{own_rank()}-{-code}")
