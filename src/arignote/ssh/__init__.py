@@ -20,6 +20,6 @@ An agent kills all processes that it started when its channel closes or stays si
 `outages.py` defines the timeouts, and `tags.py` identifies agents that a later run may terminate.
 
 A host without this build of Arignote gets a copy of the local Python environment (`python/`). A
-worker may be any command (`worker/`). `disk/privacy.py` decides which files may leave the local
+worker can run any command (`worker/`). `disk/privacy.py` decides which files may leave the local
 host, and `differences.py` warns about files that a worker cannot find on its host.
 """

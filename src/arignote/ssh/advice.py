@@ -63,14 +63,14 @@ class Advice:
                 "secrets are not synced. Have each host write its own copy, or rename it so that "
                 "it is not treated as a cache or a secret."
             )
-        # These files may be private, so they never become part of the prompt's `Lack`.
+        # These files may be private, so the restart prompt never offers to upload them.
         if host in self._hosts.answering and (withheld := self._folders.withheld(host)):
             what = f"changed during the run, but {host} did not receive the changes"
             lines.append(missing.about_siblings(host, withheld, what))
         return lines
 
     def last_lines(self, cause: Failure, error: str) -> tuple[list[str], Lack | None]:
-        """Return the final hints for a failed run, and the missing inputs to offer to upload."""
+        """Return the final hints for a failed run, and any missing inputs that we could upload."""
         host, about_packages = cause.host, self._hosts.differences.explain(cause.host)
         if cause.may_pass or host not in self._hosts.remote:
             about_kernels = "" if cause.may_pass else missing.about_kernels(host, error)
@@ -80,8 +80,8 @@ class Advice:
         models = self._folders.unsent_models(host) if is_download else {}
         if not models and (line := self._about_uncopied(host, error)):
             return [line], None
-        # Programs look up many optional things, which are not the cause if a local worker
-        # failed in the same way.
+        # Programs look up many optional files and environment variables. A missing one is not the
+        # cause if a local worker failed in the same way.
         may_matter = not (cause.is_common and len(self._hosts.remote) < len(self._hosts.by_name))
         variables = self._variables(host) if may_matter and not about_packages else []
         has_looked = may_matter and host in self._differences.without_git & {

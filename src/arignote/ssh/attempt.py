@@ -27,7 +27,7 @@ _LOOK_SECONDS = 0.05
 _SETTLE_SECONDS = 1.0
 """How long to wait after a failure for other hosts to report an earlier failure."""
 _EFFECT_SECONDS = 3.0
-"""How long to wait instead if the workers have only reported a lost peer."""
+"""The longer wait that applies if the workers have only reported a lost peer."""
 _SAME_ERROR_SECONDS = 5.0
 """How long to wait after an error in the script for a slower host to hit the same error."""
 _REPORTED_GRACES = 5
@@ -71,7 +71,7 @@ class Attempt:
 
     def run(self, asked: list[int]) -> None:
         """Start the workers, and block until all their processes on reachable hosts have exited."""
-        with suppress(LostHostError):  # `_watch` finds that host.
+        with suppress(LostHostError):  # `_watch` reports the lost host.
             for line in self._start.on_all(self._hosts, self._keyboard.terminal):
                 self._console.say(line)
         self._watch(asked)

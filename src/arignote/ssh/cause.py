@@ -44,7 +44,7 @@ class Failure:
     report: FailureReport | None = None
     why: str = ""
     is_common: bool = False
-    """Whether the workers on all hosts failed in this way, so that no single host is to blame."""
+    """Whether the workers on all hosts failed in the same way, so no single host is to blame."""
     outlived: int | None = None
     """The rank of a worker that exited successfully, if its absence caused this failure."""
 
@@ -154,7 +154,7 @@ def is_only_effect(failures: Sequence[Failure]) -> bool:
 
 
 def _weight(failure: Failure, earlier: Sequence[Failure]) -> int:
-    """Score how likely a failure is to be a side effect, where 0 means that it cannot be one."""
+    """Score how likely a failure is to be a side effect. The lowest score is the root cause."""
     if failure.how is FailureKind.BROKE:
         return 0
     if failure.code < 0:
@@ -169,9 +169,9 @@ def _weight(failure: Failure, earlier: Sequence[Failure]) -> int:
 
 
 def _is_told(end: Failure, failures: Sequence[Failure]) -> bool:
-    """Return whether an error report from the same host explains a worker's exit.
+    """Return whether a worker's exit is explained by an error report from the same host.
 
-    Each host keeps only its workers' first report, which also represents any later ones.
+    Each host keeps only the first error report of its workers, so the ranks may differ.
     """
     return any(
         failure.host == end.host and failure.how is FailureKind.REPORTED for failure in failures

@@ -86,7 +86,7 @@ def torch_mismatches(
 
     Args:
         connections: all hosts of the run.
-        copied: the hosts that use, or will get, a copy of the local Python environment.
+        copied: the hosts that use (or will use) a copy of the local Python environment.
     """
     ours = version_of("torch")
     own = [host for host in connections if host.is_remote and host.name not in copied]

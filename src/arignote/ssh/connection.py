@@ -57,7 +57,10 @@ Events = queue.SimpleQueue[Event]
 
 
 class AgentConnection:
-    """The launcher's connection to one host, first to a shell and then to Arignote's agent.
+    """The launcher's connection to one host.
+
+    The connection starts as a shell, in which the launcher then starts Arignote's helper process
+    (the agent).
 
     Call `log_in` first; `close` may be called at any time.
 
@@ -157,7 +160,7 @@ class AgentConnection:
                     raise LostHostError(f"{self.name} has not accepted any data for {seconds:g} s")
                 rest = rest[self._target.write(rest) or 0 :]
             os.set_blocking(self._target.fileno(), True)
-        except ValueError:  # Another thread has closed the link.
+        except ValueError:  # Another thread has closed the connection.
             raise BrokenPipeError from None
 
     def end_input(self) -> None:
@@ -208,7 +211,7 @@ class AgentConnection:
 
     @property
     def seconds_left(self) -> float:
-        """The maximum time until the agent times out and exits if it hears nothing more from us."""
+        """How many seconds the host's agent may keep running if it receives no more data."""
         if not self.version or self._has_ended:
             return 0.0
         return (
@@ -216,7 +219,7 @@ class AgentConnection:
         )
 
     def give_up(self, why: str, *, has_ended: bool = False) -> None:
-        """Declare the host lost after one more second without data.
+        """Declare the host lost if it sends no data within the next second.
 
         Pass `has_ended` if its agent is known to have exited.
         """

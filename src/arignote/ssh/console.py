@@ -50,7 +50,7 @@ class Terminal:
     merged: list[int]
     """`[2]` if stderr goes to the same file as stdout, otherwise empty."""
     size: list[int]
-    """The window's columns and lines."""
+    """The size of the window as `[columns, lines]`."""
 
     @classmethod
     def find(cls) -> Terminal:
@@ -90,7 +90,7 @@ class Console:
         self._clock = clock
         self._terminal = Terminal.find()
         self._open: dict[int, bytes] = defaultdict(bytes)
-        """The unfinished line on each of our streams."""
+        """The unfinished last line on stdout and on stderr, by file descriptor."""
         self._open_since = 0.0
         self._sources: dict[tuple[str, int, int], _Source] = defaultdict(_Source)
         self._stack: list[tuple[str, int, bytes]] = []
@@ -103,8 +103,9 @@ class Console:
         self._crashes: set[str] = set()
         self._show_progress: Callable[[], None] = lambda: None
         self.holds_errors = False
+        """Whether to hold back the workers' error output until `finish`."""
         self.holds_stack = False
-        """Whether a worker has failed, although it may still run."""
+        """Whether to hold back worker 0's stack traces, because a worker has reported an error."""
 
     def say(self, line: str) -> None:
         """Print a message to stderr with the `arignote:` prefix."""

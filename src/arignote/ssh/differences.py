@@ -1,4 +1,4 @@
-"""Warn when a worker hits a missing or outdated file, or gets different arguments than rank 0."""
+"""Warn when a worker needs a missing or outdated file, or its arguments differ from rank 0's."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _OF_EACH_WORKER = re.compile(
     r"((local|node|machine|global)_)?rank|(master|rdzv|dist)_(addr|port|endpoint|url)|port"
     r"|(n|num_)?(device|gpu)(s|_ids?)?|nproc\w*|j|\w*(workers|threads|num_proc)"
 )
-"""These options are meant to differ between workers or hosts."""
+"""Matches the names of options that are expected to differ between workers or hosts."""
 _PERSONAL = frozenset(
     {"Desktop", "Documents", "Downloads", "Music", "Pictures", "Public", "Videos"}
     | {"Dropbox", "Nextcloud", "OneDrive"}
@@ -63,7 +63,7 @@ class Differences:
         self.without_git: set[str] = set()
         """The hosts on which a worker looked for `.git` and did not find it."""
         self.missed: dict[str, set[Path]] = defaultdict(set)
-        """The paths from startup warnings that the workers on each host then failed to find."""
+        """For each host, the paths that we warned about at startup and a worker failed to find."""
         self._names: dict[str, PathNames] = {}
         self._unshared: Unshared | None = None
         self._named: dict[bool, list[Path]] = {True: [], False: []}
@@ -127,7 +127,7 @@ class Differences:
         self._hosts.poll()
 
     def _tell_outdated(self, host: str, path: Path) -> None:
-        """Warn, once per directory, that a remote worker read a file that differs from ours."""
+        """Warn that a remote worker read a file whose contents differ from the local file."""
         is_known = any(map(path.is_relative_to, (*self._known, *self._outdated)))
         if is_known or len(self._outdated) >= _MOST_OUTDATED or privacy.why_never_copied(path):
             return
@@ -295,7 +295,7 @@ def differing_argument(
 
 def _follows_rank(name: str, ours: str, theirs: str, ranks: Sequence[int]) -> bool:
     for own, other in zip_longest(_NUMBER.split(ours), _NUMBER.split(theirs), fillvalue=""):
-        # Scripts often add the rank to a seed. A long seed is a timestamp, so report it.
+        # Scripts often add the rank to a seed. A long seed is probably a timestamp, so report it.
         is_base = own == "0" or ("seed" in name and own.isdecimal() and len(own) < 6)
         if own != other and not (is_base and other in (str(int(own) + rank) for rank in ranks)):
             return False

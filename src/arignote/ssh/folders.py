@@ -43,13 +43,13 @@ from arignote.ssh.sync.session_set import SessionSet
 
 _MOST_NAMED = 20
 _DELIMITERS = re.compile(r"""[=,:;\s"'\[\]{}]""")
-"""These characters can surround a path within an argument."""
+"""Matches the characters that can surround a path within an argument."""
 
 
 class Folders:
     """Manages each host's working directory and the other paths that a run copies.
 
-    A host works either in a mirror or in the directory with the same path as on the local host.
+    A host runs either in a mirror or in a directory with the same path as on the local host.
     """
 
     def __init__(self, hosts: Hosts, console: Console, job: Job) -> None:
@@ -81,7 +81,7 @@ class Folders:
 
     @property
     def remarked(self) -> list[Path]:
-        """The paths outside the working directory already reported as missing or different."""
+        """The paths outside the working directory that we have already warned the user about."""
         return [*self._outside.remarks.paths, *map(Path, self._outside.left_out())]
 
     @property
@@ -103,15 +103,18 @@ class Folders:
 
     @property
     def too_large(self) -> Mapping[Path, float]:
-        """The paths that were too large to copy, each with the size limit that it would need."""
+        """Maps each path that was too large to copy to the size limit that it needs, in GB."""
         return self._outside.remarks.too_large
 
     def withheld(self, name: str) -> list[Path]:
-        """Return changed paths that were not sent to a host, among the copied paths' siblings."""
+        """Return the paths that changed during the run but were not sent to a host.
+
+        This only covers paths whose names start with a path argument, such as `run.log` for `run`.
+        """
         return self._sessions.withheld(name) if self._sessions else []
 
     def unsent_models(self, name: str) -> Mapping[str, Amount]:
-        """Return the requested Hugging Face cache entries that were too large to send to a host."""
+        """Return the Hugging Face models and datasets that were too large to upload to a host."""
         return self._hub.unsent[name]
 
     def read_ignore_file(self) -> None:
@@ -203,7 +206,7 @@ class Folders:
         self._hub.send(self.mirrored)
 
     def begin(self, placed: Sequence[Host]) -> None:
-        """Start synchronizing files, just before the workers start on the `placed` hosts."""
+        """Start synchronizing files. Call this just before starting the workers."""
         self._hosts.poll()
         self._saves.clear()
         if self._outside.remarks.has_refused:
@@ -280,7 +283,7 @@ class Folders:
         self._saves.move_half_written(workers, self._all_copies, self._sharing, self._unreturned)
 
     def _check_script(self, host: str) -> None:
-        """Raise a UserError if the script is excluded, even if it follows `python` or `bash`."""
+        """Raise a UserError if `.arignoteignore` excludes the script that the command runs."""
         first, *rest = command.portable(self._job.words)
         scripts = [first]
         if first == "-m" and rest:
@@ -309,7 +312,7 @@ class Folders:
         ]
 
     def _scan(self, *, is_first: bool) -> list[str]:
-        """Scan the local and remote working directories; return hosts with unfetched results."""
+        """Scan the working directory on all hosts, and return the hosts with unfetched results."""
         self._copies.is_mounted = any(name in self._hosts.remote for name in self._sharing)
         follow = self._copies.watch_anew().follow
         scan = Scan(self.root, is_filtered=True, keeps_symlinks=True, before_reading=follow)
@@ -349,7 +352,10 @@ class Folders:
         return {key: self.host_paths.variables_for(name, some) for key, some in given.items()}
 
     def _name_excluded(self, paths: list[str]) -> None:
-        """Report excluded paths at startup, since we cannot see every lookup by the workers."""
+        """Print the paths that `.arignoteignore` excludes from the upload.
+
+        We do this at startup, because we cannot detect every attempt by a worker to read them.
+        """
         paths += [os.path.relpath(link, self.root) for link in ignore.excluded_symlinks()]
         if not (self.mirrored and ignore.is_active()):
             return

@@ -42,7 +42,7 @@ def _skip(_: AgentConnection) -> Any:
 
 
 class Hosts:
-    """The connections to all hosts, in the user's order. Use it only from the main thread.
+    """Manages the connections to all hosts of a run. Use it only from the main thread.
 
     Args:
         asked: the list to which the signal handlers append each stop signal.
@@ -98,9 +98,9 @@ class Hosts:
             then: a function to call for each host as soon as it has passed the checks.
 
         Raises:
-            UserError: a host cannot be used. If several cannot, the other errors are printed.
+            UserError: a host is unusable. Errors about any other hosts are printed first.
         """
-        # Both values are cached, so computing them during the login saves the checks that time.
+        # Both values are cached, so compute them while we wait for the logins.
         threading.Thread(target=lambda: (code_hash(), version_of("torch")), daemon=True).start()
         found = self._open_all(self.by_name, counted, then)
         if problems := list(dict.fromkeys(found.values())):
@@ -122,7 +122,7 @@ class Hosts:
         """Reconnect to the lost hosts, raising an ArignoteError if one does not return in time."""
         seconds = self._settings.start_timeout_seconds
         lost = [name for name in self.by_name if name not in self.answering]
-        # We have already waited for a host that has been silent.
+        # The time for which a host has already been unreachable counts toward the timeout.
         left = seconds - min((self.by_name[name].away_seconds for name in lost), default=0.0)
         deadline, said_at = time.monotonic() + left, time.monotonic()
         if lost and left > 0:
@@ -161,7 +161,7 @@ class Hosts:
         function: Callable[[AgentConnection], T] = _skip,
         names: Collection[str] = (),
     ) -> tuple[U, dict[str, T]]:
-        """Run the local task `own` in parallel with a call to `function` for each named host.
+        """Run the local function `own` while calling `function` for each named host in parallel.
 
         Return the result of `own` and the results by host. See `each`.
         """
@@ -191,7 +191,10 @@ class Hosts:
         return results[None], {name: results[name] for name in names}
 
     def ask_living(self, request: Callable[[Agent], T]) -> list[T | None]:
-        """Send a request to every connected host, and return the responses (None if it is lost)."""
+        """Send a request to every connected host, and return the responses.
+
+        The response is None for a host that disconnects in the meantime.
+        """
 
         def call(connection: AgentConnection) -> T | None:
             with suppress(LostHostError):
@@ -231,7 +234,7 @@ class Hosts:
         self.events.put(Event("", Said(line)))
 
     def _settle_in(self, connection: AgentConnection) -> None:
-        """Apply the local open-file limit to a new agent, and stop orphaned agents on its host.
+        """Give a new agent the local open-file limit, and stop any orphaned agents on its host.
 
         Orphaned agents may still hold locks and GPUs.
         """
@@ -247,7 +250,7 @@ class Hosts:
         counted: Collection[str] = (),
         then: Callable[[AgentConnection], None] = _skip,
     ) -> dict[str, str]:
-        """Start and check the agents on these hosts, and return an error for each that failed."""
+        """Start and check the agents on these hosts, and return the error messages by host."""
 
         def open_one(connection: AgentConnection) -> str | None:
             """Return an error message, "" on success, or None if the host needs our Python."""

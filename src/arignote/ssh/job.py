@@ -46,7 +46,7 @@ class Job:
         words: the script or the program, and its arguments.
         variables: the environment variables for the workers on all hosts.
         uncounted: the hosts for which the user did not specify a number of workers.
-        port: the master port, or 0 to take a free one.
+        port: the master port, or 0 to pick a free port.
     """
 
     settings: Launch
@@ -148,7 +148,10 @@ class Job:
         )
 
     def place(self, gpus: Mapping[str, int]) -> tuple[Host, ...]:
-        """Assign workers to hosts. `gpus` has the GPU counts of hosts that get a worker per GPU."""
+        """Assign the workers to hosts.
+
+        `gpus` has the GPU count of each host that should run one worker per GPU.
+        """
         hosts = [Host(host.name, gpus.get(host.name) or host.slots) for host in self.hosts]
         slots = sum(host.slots for host in hosts)
         workers = self.settings.workers if self.has_total else slots
@@ -162,7 +165,10 @@ class Job:
         return fill(hosts, workers)
 
     def offered(self) -> dict[str, str]:
-        """Return the environment variables that remote hosts get if the values are valid there."""
+        """Return the environment variables to forward to remote hosts.
+
+        A host skips any value that is invalid there, such as a path that does not exist.
+        """
         environment = {**env_vars.without_variables(os.environ), **self.variables}
         return for_other_hosts(environment, (*_ALSO_FORWARDED, cuda_archs.VARIABLE))
 

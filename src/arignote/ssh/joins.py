@@ -10,7 +10,7 @@ from arignote.ssh.cause import Failure, FailureKind
 from arignote.ssh.worker.reports import Joining
 
 _WAIT_SECONDS = 3.0
-"""A shorter call may not be waiting for a peer at all, as with torch's fake backend."""
+"""How long a call must block to count as waiting. Torch's fake backend never waits for a peer."""
 
 
 class Joins:

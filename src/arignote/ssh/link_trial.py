@@ -15,7 +15,8 @@ def estimate_seconds(deliver: Callable[[list[bytes]], None], size: int) -> float
     """Estimate the time to send `size` bytes, or return 0 if that is too little to measure.
 
     Args:
-        deliver: sends a list of chunks and blocks until the host has acknowledged them.
+        deliver: a function that sends a list of chunks and blocks until the host has acknowledged
+            them.
     """
     data = os.urandom(CHUNK_BYTES)
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 _MOST_LINES = 20_000
 _UNLIKE = re.compile(
     rb"^\[rank\d+\]: ?|\d\d:\d\d:\d\d([.,]\d+)?"
-    rb'|(?<![^\s"])/\S*(-packages|/python3\.\d+)/'  # The folder of a module.
+    rb'|(?<![^\s"])/\S*(-packages|/python3\.\d+)/'  # The directory of an installed module.
 )
 """The parts to ignore when comparing lines: the rank prefix, the time and Python's location."""
 _PREFIX = re.compile(rb"^\[rank\d+\]: ?")

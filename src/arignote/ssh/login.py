@@ -17,7 +17,7 @@ from arignote.ssh.channel import SILENT_SECONDS
 from arignote.ssh.tags import TAG_VARIABLE
 
 GREETING = "arignote-agent:"
-"""The prefix of an agent's first line, which on stdout also has its version and its Python.
+"""The prefix of an agent's first output line. On stdout, its version and Python path follow.
 
 On both stdout and stderr, whatever precedes that line comes from ssh or from a login script.
 """
@@ -57,7 +57,10 @@ _ON_PATH = (
 
 
 def ssh_command(host: str, *options: str, patience_seconds: float = SILENT_SECONDS) -> list[str]:
-    """Return a noninteractive ssh command for `host` that survives outages of the given length."""
+    """Return a noninteractive ssh command for `host`.
+
+    The connection survives network outages of up to `patience_seconds`.
+    """
     count = min(patience_seconds / _ALIVE_SECONDS + 1, _MOST_ALIVE_COUNT)
     alive = f"-oServerAliveInterval={_ALIVE_SECONDS}", f"-oServerAliveCountMax={count:.0f}"
     return ["ssh", *_OPTIONS, *alive, *options, destination(host)]
@@ -69,18 +72,24 @@ def destination(host: str) -> str:
 
 
 def ssh_environment() -> dict[str, str]:
-    """Return the environment for ssh, which disables askpass prompts, also for jump hosts."""
+    """Return the environment variables for ssh, with graphical password prompts disabled.
+
+    Unlike `BatchMode`, this also applies to the ssh process for a jump host.
+    """
     return {**os.environ, "SSH_ASKPASS_REQUIRE": "never"}
 
 
 def script(*lines: str) -> bytes:
-    """Encode commands for the stdin of `sh`, which avoids depending on the user's login shell."""
-    # The braces make sh read all of it before a program reads from the same pipe.
+    """Encode shell commands as a script to send to the stdin of `sh`.
+
+    Using `sh` avoids depending on the user's login shell.
+    """
+    # The braces make sh read the whole script before a program reads from the same pipe.
     return os.fsencode("\n".join(["{", *lines, "}\n"]))
 
 
 def with_tag(tag: str, start: bytes) -> bytes:
-    """Prefix a startup script with the agent's tag, in a shell variable that is not exported."""
+    """Prepend the agent's unique ID (its tag) to a startup script, as a shell variable."""
     return f"agent_tag={tag}; ".encode() + start
 
 

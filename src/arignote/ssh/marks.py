@@ -40,7 +40,7 @@ class Marks:
         return failure
 
     def explain(self, cause: Failure) -> Failure:
-        """Add the probable reason to a lost-peer failure: a rank that exited early with code 0."""
+        """Return `cause`, adding the rank that exited early if that explains a lost peer."""
         ended = [rank for rank, code in self.codes.items() if not code]
         is_aborted = cause.code == -signal.SIGABRT and self._output.has_lost_peer(cause.rank or 0)
         # A worker that wrote a report has already diagnosed the cause.
@@ -65,7 +65,7 @@ class Marks:
         return None
 
     def _mention_lone_launcher(self) -> None:
-        """Warn if a worker exited without running a nested launcher that other workers ran."""
+        """Warn if only some of the workers ran a nested `torchrun` or `accelerate launch`."""
         launches = Counter(name.split("_")[1] for name in self.names if name.startswith(LAUNCHED))
         ended = [rank for rank, code in self.codes.items() if not code]
         fewest = min((launches[str(rank)] for rank in ended), default=math.inf)

@@ -1,12 +1,13 @@
 """Wait out network outages, and decide when an unresponsive host is lost.
 
-    silence   10 s   new logins begin, and look for the agent (`probe.py`)
-              20 s   a line names the host
-             limit   the host is lost, unless a login has lately found its agent
+    silence   10 s   new ssh logins start to check whether the agent is alive (`probe.py`)
+              20 s   the launcher warns that the host is not responding
+             limit   the host is declared lost, unless a recent login found its agent
      limit + 130 s   the agent, ssh and the tunnel give up
 
-TCP recovers by itself, but it retransmits with exponential backoff of up to two minutes. A
-connection may stay silent that long after the network is back, which only a new login can detect.
+The limit is `launch.start_timeout_seconds`, and the agent is our helper process on the host. TCP
+recovers by itself, but it retransmits with exponential backoff of up to two minutes. A connection
+may stay silent that long after the network is back, which only a new login can detect.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class Watch:
 
     Args:
         limit_seconds: how long the host may be unreachable.
-        probe: starts a new login.
+        probe: a function that starts a new ssh login.
     """
 
     def __init__(
@@ -61,7 +62,7 @@ class Watch:
     def look(self, seconds: float, most_seconds: float = math.inf) -> None:
         """Check an unresponsive host, and decide whether to warn, probe it or give up.
 
-        It has been silent for `seconds`, and is declared lost at `most_seconds` at the latest.
+        The host has been silent for `seconds`. After `most_seconds`, it is always declared lost.
         """
         name = self.connection.name
         if seconds < self._seconds:

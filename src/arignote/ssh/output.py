@@ -21,7 +21,7 @@ _ERROR_BYTES = 8192
 _LOG_CHARACTERS = 100_000
 _LOST_RELAY = re.compile(rf"arignote: .*{re.escape(LOST_RELAY_ADVICE)}\r?\n".encode())
 _NO_NAME = re.compile(rb"\[W[^\n]*\[c10d\] The hostname of the client socket cannot be [^\n]*\n")
-"""torch looks up the name of ::ffff:127.0.0.1 only for its log, and warns if DNS has none."""
+"""Matches a harmless torch warning about a failed reverse DNS lookup of ::ffff:127.0.0.1."""
 _COPY = own_stderr.PREFIX.encode()
 _COPIED_LINE = re.compile(rb"^.*%b.*\n?" % re.escape(_COPY), re.MULTILINE)
 
@@ -33,7 +33,7 @@ class Output:
         has_outage: returns whether the launcher has recently seen a network outage.
 
     Attributes:
-        is_stopping: whether the launcher has begun to end the processes.
+        is_stopping: whether the launcher has started to stop the workers.
     """
 
     def __init__(self, folders: Folders, console: Console, has_outage: Callable[[], bool]) -> None:
@@ -48,13 +48,13 @@ class Output:
         self.is_stopping = False
 
     def show(self, host: str, printed: Printed) -> None:
-        """Show what a worker has printed."""
+        """Filter a worker's output and print it to the console."""
         rank, descriptor, data = printed.rank, printed.descriptor, printed.text.encode("latin-1")
         # Under `tee`, drop the worker's copy of its error report, which the launcher also prints.
         data = self._unfinished[rank, descriptor] + data
         self._unfinished[rank, descriptor] = _COPY * (_COPY in data.rpartition(b"\n")[2])
         data = _COPIED_LINE.sub(b"", data)
-        # The console names the worker itself, unless it is worker 0.
+        # Drop the rank from our messages, since the console adds it (except for worker 0).
         data = _NO_NAME.sub(b"", data).replace(b"arignote: worker %d: " % rank, b"arignote: ")
         if self.is_stopping:
             # We kill the relay ourselves, and a forwarder may outlive it for a moment.
@@ -82,7 +82,10 @@ class Output:
                 self._console.say(line.removeprefix("arignote: "))
 
     def _is_news(self, line: str) -> bool:
-        """Return whether to show a message from the traffic relay, skipping known outages."""
+        """Return whether to show a message from the process that relays the workers' traffic.
+
+        Messages about a network outage are skipped if the launcher has noticed the outage itself.
+        """
         if HEARS_NOTHING in line:
             if self._has_outage():
                 return False

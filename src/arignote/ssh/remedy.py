@@ -37,7 +37,7 @@ class Remedy(NamedTuple):
         return " ".join(options)
 
     def followed_by(self, later: Remedy) -> Remedy:
-        """Combine these suggested options with the options in `later`."""
+        """Merge these suggested options with a `later` suggestion."""
         return Remedy(
             [*self.copies, *later.copies],
             later.environment or self.environment,

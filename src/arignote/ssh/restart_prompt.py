@@ -1,4 +1,4 @@
-"""Offer to rerun a failed command with options that send a host the inputs it was missing."""
+"""Offer to rerun a failed command with options that upload what a remote host was missing."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Lack(NamedTuple):
 
     host: str
     things: list[str]
-    """Their descriptions, with a file count and size for each path and model."""
+    """A description of each missing item, including the file count and size if it has files."""
     remedy: Remedy
 
     def question(self) -> str:

@@ -62,7 +62,7 @@ from arignote.ssh.tunnels import ConnectionPlan
 from arignote.ssh.worker.reports import Command, Program, Used
 
 _MOST_TRIES = 3
-"""The maximum number of attempts at one recovery, if hosts keep getting lost."""
+"""The maximum number of attempts to prepare one restart, if hosts keep disconnecting."""
 
 
 def run_over_ssh(job: Job, asked: list[int]) -> int:
@@ -112,7 +112,7 @@ class Run:
         self._differences = Differences(self._hosts, job, self._folders.has_missed)
         self._advice = Advice(self._hosts, job, self._folders, self._differences)
         self.lack: restart_prompt.Lack | None = None
-        """The missing inputs that made the run fail before its first step, if we can send them."""
+        """The missing inputs that we can offer to upload, if the run failed before step 1."""
         self._placed: tuple[Host, ...] = ()
         self._attempt: Attempt | None = None
         self._marks: set[str] = set()
@@ -149,7 +149,7 @@ class Run:
             if cause and cause.report and self._asked[0] != signal.SIGINT and not cause.may_pass:
                 # This error may be the reason why nothing was saved.
                 self._console.say(cause.line())
-            # 0: the script has noticed the request, and has stopped by itself.
+            # Exit with 0 if the script handled the signal and exited cleanly.
             return 0 if attempt.has_succeeded and is_whole else 128 + self._asked[0]
         if cause is not None:
             raise self._error_for(cause, advice, attempt.output.stderr_of(cause.host))
@@ -160,7 +160,7 @@ class Run:
             has_divided=control.DIVIDED in self._marks,
         )
         if control.ALONE in self._marks:
-            # Without a rule, that may be what the user wants, as in a sweep.
+            # Only warn: without a rule, independent training may be intended, as in a sweep.
             self._console.say(wording.HAVE_TRAINED_ALONE)
         return 0 if is_whole else 1
 
@@ -351,7 +351,7 @@ class Run:
                 text = "arignote: " + wording.failed_everywhere(text.partition("\n")[2])
             is_last = cause.error.partition(":")[0] in text.rpartition("\n")[2]
             if not (is_last or cause.report.likely_cause):
-                # Many messages end with general advice.
+                # Repeat the error as the last line, since many messages end with general advice.
                 text += f"\n{ERROR_PREFIX}{cause.line()}"
             error = WorkerError("\narignote: ".join([text, *advice]))
         else:

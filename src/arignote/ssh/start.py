@@ -37,7 +37,7 @@ class Start:
     restarts: int
 
     def on_all(self, hosts: Hosts, terminal: Terminal) -> list[str]:
-        """Start the workers, and return warnings about environment variables not forwarded."""
+        """Start the workers, and return a warning for each environment variable not forwarded."""
         lacking = hosts.each(lambda connection: self._on(connection, hosts, terminal))
         return [
             f"{variable} is not forwarded to {name}, because {why_left_out(variable)}"

@@ -35,13 +35,16 @@ def is_launcher_gone(tag: str) -> bool:
 
 
 def start_of(pid: int) -> str:
-    """Return a process's start time, which guards against PID reuse, or "" if it has exited."""
+    """Return a process's start time, or an empty string if the process has exited.
+
+    Together with the PID, the start time identifies a process even if PIDs are reused.
+    """
     return start_in(_text_of(Path(f"/proc/{pid}/stat")))
 
 
 def start_in(stat: str) -> str:
     """Parse the start time from the text of `/proc/PID/stat`, or return "" for a dead process."""
-    # The state follows the program's name in brackets, and the time of the start is field 22.
+    # The process state follows the parenthesized program name. The start time is field 22.
     fields = stat.rpartition(")")[2].split()
     return fields[19] if len(fields) > 19 and fields[0] not in "ZX" else ""
 

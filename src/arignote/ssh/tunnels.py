@@ -28,12 +28,12 @@ from arignote.ssh.login import destination, ssh_command, ssh_environment
 from arignote.ssh.tags import TAG_VARIABLE
 
 _DIRECT_SECONDS = 0.5
-"""How long the hosts try to connect directly, which takes two round trips.
+"""The timeout for testing a direct connection, which needs two round trips.
 
 Behind a firewall that drops packets, every start takes this much longer.
 """
 _ASKED_SECONDS = 5.0
-"""How long the hosts try to connect directly if the user has ruled out a tunnel."""
+"""The timeout for testing a direct connection if the user has ruled out a tunnel."""
 _TRIAL_SECONDS, _TUNNEL_SECONDS = 3.0, 30.0
 _IDLE_COMMAND = f"exec env {TAG_VARIABLE}={{}} cat"
 """The remote command of a tunnel's ssh. It exits when ssh closes its input, or is terminated by
@@ -141,8 +141,8 @@ class Tunnel:
         # The user's own port forwardings may fail harmlessly, so we test ours separately.
         options = ["-oExitOnForwardFailure=no", "-oForkAfterAuthentication=no"]
         options += [*options_for_speed(host), self._forward]
-        # ssh before 8.7 lacks ForkAfterAuthentication. Only the first IgnoreUnknown counts, so
-        # ours must also cover the user's, such as a Mac's UseKeychain.
+        # OpenSSH before 8.7 does not know ForkAfterAuthentication. Only the first IgnoreUnknown
+        # counts, so it must also cover the user's options, such as UseKeychain on macOS.
         ssh = ssh_command(
             host, "-oIgnoreUnknown=*", *options, patience_seconds=connection.patience_seconds
         )
@@ -160,7 +160,7 @@ class Tunnel:
     def has_broken(self) -> bool:
         """Whether ssh has failed.
 
-        An exit code of 0 is no failure, because a shared connection may still forward the port.
+        Exit code 0 is not a failure, because a shared connection may still forward the port.
         """
         return bool(self._process.poll())
 
@@ -193,7 +193,7 @@ class ConnectionPlan:
 
     Args:
         asked: the user's value of ARIGNOTE_CONNECT.
-        port: the user's master port; 0 for free ones.
+        port: the user's master port, or 0 to pick a free port.
     """
 
     def __init__(self, hosts: Hosts, asked: str, port: int) -> None:
@@ -207,6 +207,7 @@ class ConnectionPlan:
         """The client addresses that the relay accepts; empty with a tunnel or without a relay."""
         self._may_have_proxy = False
         self._word = uuid.uuid4().hex
+        """A random token that proves that a test connection reached this run's first host."""
         self._between = Port()
         """The local port that joins the tunnels if the first host is remote."""
 
@@ -261,7 +262,7 @@ class ConnectionPlan:
     def _go_directly(
         self, first: AgentConnection, others: list[AgentConnection], port: int
     ) -> bool:
-        # With `auto`, the only public addresses here are those that we have ignored.
+        # With `auto`, skip the public IPv6 addresses that `why_no_open_port` has ignored.
         addresses = {
             other.name: [
                 address

@@ -16,7 +16,7 @@ HOME = 0
 FOLDER = "folder"
 """The content ID that all directories share."""
 START = "start:"
-"""Followed by the path, the content ID of a file that existed when the workers started."""
+"""The content ID of a file that existed when the workers started is this prefix plus its path."""
 
 
 class ProblemKind(Enum):
@@ -37,7 +37,7 @@ Problem = ProblemKind | str
 
 
 class Change(NamedTuple):
-    """A change that a host made to a path: either a deletion or a new *version* of the path."""
+    """A change to a path on one host: either a deletion or a new version of the file."""
 
     path: str
     entry: Entry | None = None
@@ -56,11 +56,13 @@ class Change(NamedTuple):
     by_worker: bool = False
     """Whether the change is known to come from the run. If not, the user may have made it."""
     has_read_base: bool = False
+    """Whether the writer had read or appended to the version `base`."""
     is_edit: bool = False
     """Whether a worker modified parts of the file in place."""
     is_snapshot: bool = False
     """Whether the file was still open, so that its current contents are sent."""
     is_lazy: bool = False
+    """Whether remote hosts get a placeholder and only download the file on demand."""
     is_private: bool = False
     """Whether the file must not be sent to a mirror."""
     is_unannounced: bool = False
@@ -92,7 +94,7 @@ class Move(NamedTuple):
 
 
 class ChangeReport(NamedTuple):
-    """The file changes that one copy of a synchronized directory recorded since its last report."""
+    """The file changes that a host has recorded in a synced directory since its last report."""
 
     changes: list[Change]
     moves: list[Move]
@@ -103,7 +105,7 @@ class ChangeReport(NamedTuple):
 
 
 class Lines(NamedTuple):
-    """A chunk of new log data, starting at byte `offset`, that produced `version` of the log."""
+    """A chunk of data that was appended to a log file at byte `offset`."""
 
     version: Change
     offset: int

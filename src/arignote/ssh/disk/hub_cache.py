@@ -83,7 +83,7 @@ def is_needed(cache: str, path: str, commits: set[str]) -> bool:
     """Return whether a cached Hub file must be uploaded. Empty `commits` selects all commits."""
     top, _, rest = path.partition("/")
     if cache == "datasets":
-        # Each host repeats `map`, whose results may be larger than the data.
+        # Skip cached `Dataset.map` results, which can be large. Each host recomputes them.
         return not re.search(r"\.lock$|\.incomplete|/(cache-|tmp)[^/]*$", path)
     if top in ("snapshots", ".no_exist", "trees"):
         return not commits or rest.partition("/")[0].removesuffix(".json") in commits

@@ -15,10 +15,10 @@ from arignote.ssh.disk.listing import Entry, Listing
 
 LARGE_BYTES = 1 << 17
 _MOST_IN_FOLDER = 256
-"""A directory with more such files holds training samples, which a loader must not wait for."""
+"""A directory with more checkpoint-like files is treated as a dataset, and copied in advance."""
 SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp", ".pt.tar", ".pth.tar")
 _SNIFFED_BYTES = 8 << 20
-"""Files of at least this size are also recognized by their first bytes, whatever their name."""
+"""Files of at least this size are also recognized by their header, regardless of their name."""
 _START = re.compile(rb'PK\x03\x04.{26}[^/]*/data\.pkl|.{4}\0{4}\{"', re.DOTALL)
 
 
@@ -33,7 +33,7 @@ def is_lazy(root: Path, path: str, entry: Entry) -> bool:
 
 
 def lazy_in(root: Path, folder: str, packed: bytes) -> Listing:
-    """Return the large checkpoints, which are downloaded on demand, in a directory listing."""
+    """Return the large checkpoints in a directory listing. These are downloaded on demand."""
     if (largest := tree.largest(packed)) < LARGE_BYTES:
         return {}
     if largest < _SNIFFED_BYTES and not any(n.endswith(SUFFIXES) for n in tree.names_in(packed)):

@@ -123,7 +123,7 @@ def is_gone(path: Path) -> bool:
 
 
 def target_of(root: Path, path: str) -> str:
-    """Return a symlink's target, made relative if it is inside `root` so that it is portable."""
+    """Return a symlink's target, converted to a relative path if it is inside `root`."""
     symlink = root / path
     target = str(symlink.readlink())
     if is_placeholder(target) or stays_inside(path, target):
@@ -187,7 +187,10 @@ def is_console_output(path: str) -> bool:
 
 
 def is_of_each_host(path: str) -> bool:
-    """Return whether a path is Hydra, wandb or compiler output, whose conflicts are harmless."""
+    """Return whether a path is per-host output of Hydra, wandb or a compiler.
+
+    Write conflicts on such paths are harmless.
+    """
     return _OF_EACH_HOST.search(f"/{path}") is not None
 
 

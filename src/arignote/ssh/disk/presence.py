@@ -31,7 +31,10 @@ class Presence(NamedTuple):
 
 
 def examine(locations: list[str], since_ns: int, *, lists: bool) -> Presence | None:
-    """Return the state of the first path that exists, preferring one changed since `since_ns`."""
+    """Return the state of the first existing path in `locations`, or None if there is none.
+
+    A path that has changed since `since_ns` takes precedence.
+    """
     found = []
     for path in map(Path, locations):
         with suppress(OSError, ValueError):

@@ -25,14 +25,14 @@ _SECRET = re.compile(
     r"|pip\.conf|credentials\.json|hf_token(\.txt)?"
 )
 _SECRET_PARTS = (*_SECRET_ENDS, "/.", "/#", "/id_", "/kaggle", "/pip.", "/credentials", "/hf_token")
-"""Every secret name, prefixed with a slash, contains one of these strings: a fast prefilter."""
+"""A fast prefilter: every secret name, prefixed with a slash, contains one of these strings."""
 _BACKUP = re.compile(r"#(.+)#|(.+?)(?:\.~\d+~|~|\.(?:bak|orig|save|sw[a-p]|un~))")
 _MAY_BE_SECRET = re.compile(
     r"(?:^|/)(\.env[_-](?!(example|sample|template)$)[^/]*|\.(hf_token|secrets|s3cfg)"
     r"|\.streamlit/secrets\.toml)$"
 )
 _KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY.{0,200}?[A-Za-z0-9+/]{40}", re.DOTALL)
-"""A private key. Without the Base64 text, the file may be a program that reads keys."""
+"""Matches a private key. The Base64 text is required, so that key-parsing code does not match."""
 _DATA = (".jpg", ".jpeg", ".png", ".webp", ".wav", ".flac", ".mp3", ".npy", ".npz", ".pt")
 """File extensions that are not searched for keys, because datasets have too many such files."""
 _MOST_KEY_BYTES = 16384
@@ -59,7 +59,7 @@ def is_secret(name: str) -> bool:
 
 
 def may_be_secret(path: str) -> bool:
-    """Return whether a path often holds secrets, but is copied because scripts load it."""
+    """Return whether a file may hold secrets but is still copied, because scripts need it."""
     return _MAY_BE_SECRET.search(path) is not None
 
 
@@ -142,7 +142,7 @@ def why_never_copied(path: Path) -> str:
 
 @cache
 def _known_paths(*_: str | None) -> tuple[set[Path], set[Path], set[Path]]:
-    """Return three sets: home directories and their parents, caches, and credential paths."""
+    """Return three sets of paths: home directories (with parents), caches and credentials."""
     homes = [Path.home().resolve(), Path("/home/any")]
     with suppress(KeyError):
         homes.append(Path(pwd.getpwuid(os.getuid()).pw_dir).resolve())

@@ -54,7 +54,7 @@ class _Partial:
 
 
 class Staging:
-    """A temporary directory for incoming files, which remain unnamed until they are complete.
+    """A temporary directory for incoming files. A file gets a name only once it is complete.
 
     The user may delete the directory at any time, in which case its files are sent again.
 

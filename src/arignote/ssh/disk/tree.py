@@ -32,7 +32,7 @@ from arignote.ssh.worker.placeholders import is_placeholder
 Tree = dict[str, bytes]
 """Packed listings, keyed by relative directory path with a trailing slash ("" for the root)."""
 MOST_HARD_LINKED = 100
-"""Roughly how many hard-linked files each barrier checks. Any more are likely a dataset."""
+"""The approximate limit on hard-linked files to check at a barrier. More suggest a dataset."""
 _DATA_SET_FILES = 500
 _FIELDS = attrgetter("st_mode", "st_size", "st_mtime_ns", "st_ctime_ns", "st_ino")
 _ROW = struct.Struct("<qqqqQ")
@@ -164,7 +164,10 @@ def row_of(status: os.stat_result) -> bytes:
 
 
 def retargeted(tree: Tree, symlinks: Iterable[str], targets: Mapping[str, str]) -> Tree:
-    """Return a copy of `tree` with new symlink `targets`, dropping `symlinks` that have none."""
+    """Return a copy of `tree` in which `symlinks` point to their new `targets`.
+
+    A symlink without an entry in `targets` is dropped.
+    """
     by_folder: dict[str, list[str]] = {}
     for path in symlinks:
         by_folder.setdefault(listing.parent_of(path), []).append(path)

@@ -138,9 +138,10 @@ class Writes(_Inotify):
             )
 
     def take(self) -> dict[str, bool]:
-        """Return the paths changed since the last call, each with whether its data was modified.
+        """Return the paths that have changed since the last call.
 
-        An empty path means that events were lost.
+        Each path maps to whether its contents were modified. An empty path means that events were
+        lost.
         """
         with self._lock:
             self._drain()
@@ -174,7 +175,7 @@ class Writes(_Inotify):
             self._moves = {key: m for key, m in self._moves.items() if m.source not in sources}
 
     def is_incomplete(self, path: str) -> bool:
-        """Return whether a closed file may be truncated due to a killed writer or a full disk."""
+        """Return whether a file may be truncated, because its writer died or the disk was full."""
         with self._lock:
             self._drain()
         return path in self.incomplete

@@ -53,7 +53,7 @@ def is_being_written(path: Path) -> bool | None:
 
 
 def note_fork(pid: int, descriptors: Iterable[int]) -> None:
-    """Record the file descriptors that a worker's child, such as a data loader, will inherit."""
+    """Record the file descriptors that a worker's child process is about to inherit."""
     for descriptor in (Path(f"/proc/{pid}/fd/{number}") for number in descriptors):
         _forked.setdefault(_file_at(descriptor), set()).add(descriptor)
 
@@ -94,7 +94,7 @@ def _is_inherited(descriptor: Path, of_workers: Collection[Path]) -> bool:
     try:
         parent = (descriptor.parents[1] / "stat").read_bytes().rpartition(b")")[2].split()[1]
     except (OSError, IndexError):
-        return True  # That process has ended.
+        return True  # The process has exited.
     return Path(f"/proc/{int(parent)}/fd/{descriptor.name}") in of_workers
 
 

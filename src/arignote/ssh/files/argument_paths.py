@@ -22,7 +22,7 @@ _MOST_CHARACTERS = 4096
 
 
 class Named(NamedTuple):
-    """A path in a command-line argument, at characters `start` to `end`. It may not exist.
+    """A path found in a command-line argument, with its `start` and `end` offsets.
 
     Attributes:
         matches: if a glob pattern such as `/*.tar` follows, the paths that it matches.
@@ -58,7 +58,10 @@ def speaks_of_output(before: str) -> bool:
 
 
 def rewritten(word: str, named: list[Named], location: Callable[[Named], str | None]) -> str:
-    """Return the argument `word` with each path replaced by `location(path)`, if that is set."""
+    """Return the argument `word` with its paths replaced by the results of `location`.
+
+    A path is left unchanged if `location` returns None.
+    """
     for argument in reversed(named):
         if new := location(argument):
             word = word[: argument.start] + new + word[argument.end :]
@@ -66,7 +69,10 @@ def rewritten(word: str, named: list[Named], location: Callable[[Named], str | N
 
 
 def real_path(text: str | Path, root: Path) -> Path:
-    """Resolve a path's symlinks, but keep a file's name, because scripts rely on its extension."""
+    """Resolve the symlinks in a path, except for a final component that is a file.
+
+    The file keeps its name, because scripts rely on its extension.
+    """
     path = root / os.path.expanduser(text)  # noqa: PTH111
     if os.path.isfile(path):  # noqa: PTH113
         return Path(os.path.realpath(path.parent), path.name)

@@ -20,7 +20,7 @@ _SELF_CHECKING = "__pycache__"
 
 
 def describe(root: Path, caches: Iterable[str], record: Path) -> tuple[list[str], float]:
-    """Return the paths in a remote host's cache directories, and the seconds since last use."""
+    """Return the paths in a remote host's cache directories, and their idle time in seconds."""
     waiting = deque(path for path in caches if Path(path).name != _SELF_CHECKING)
     paths = list(waiting)
     while waiting and len(paths) < _MOST_PATHS:
@@ -34,7 +34,7 @@ def describe(root: Path, caches: Iterable[str], record: Path) -> tuple[list[str]
 
 
 def outdated(root: Path, paths: Sequence[str], idle_seconds: float) -> list[str]:
-    """Return the remote cache paths that are missing locally or were modified since last use."""
+    """Return the remote cache paths that the user has since deleted or modified locally."""
     used_at = time.time() - idle_seconds
 
     def is_outdated(path: Path) -> bool:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 
 def half_written(begun: Collection[Path], workers: int, since: float) -> Iterator[Path]:
-    """Yield the paths to move away so that `get_last_checkpoint` finds a loadable checkpoint.
+    """Yield the incomplete checkpoints and truncated RNG state files that would break resuming.
 
     Args:
         begun: the checkpoints that the Trainer began to write since the workers started.
@@ -62,7 +62,7 @@ def _random_states(folder: Path) -> list[Path]:
 
 def _has_random_states(folder: Path, workers: int) -> bool:
     states = _random_states(folder)
-    # With `save_only_model`, there are none.
+    # With `save_only_model`, the Trainer writes no RNG state files.
     return not states or len(list(filter(zipfile.is_zipfile, states))) >= workers
 
 

@@ -1,7 +1,8 @@
 """Make the newest files on a remote host have the same ctime order as their local originals.
 
 Scripts resume from `max(checkpoints, key=os.path.getctime)`. A ctime cannot be set, but any
-metadata change updates it. The kernel's clock may only tick every 4 ms, so we order few files.
+metadata change updates it. The kernel's clock may tick only every 4 ms, so we limit the number of
+files.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from arignote.ssh.disk.tree import Tree, totals, unpacked
 
 _MOST_LOOKED_AT = 20_000
 _MOST_ORDERED = 100
-"""How many of the newest files are ordered, and how many that are the newest of their kind."""
+"""We order this many of the newest files, plus this many that are the newest of a similar group."""
 _MOST_TICK_SECONDS = 0.02
 _DIGITS = re.compile(r"\d+")
 

@@ -142,9 +142,9 @@ def has_files(paths: Sequence[str]) -> bool:
 
 
 def share_of(sizes: Sequence[int], most_bytes: float) -> int | None:
-    """Return the per-file read limit that keeps the total within `most_bytes`, or None if all fit.
+    """Return how many bytes to read per file so that the total stays within `most_bytes`.
 
-    The limit is a power of two, so that adding a file rarely changes it.
+    Return None if all files fit. The limit is a power of two, so that a new file rarely changes it.
 
     >>> share_of([10, 20], 30), share_of([10, 1000, 5000], 300)
     (None, 128)

@@ -1,4 +1,4 @@
-"""Manage a mirror, a remote host's cached copy of a local directory, on the remote side.
+"""Manage a remote host's cached copy (mirror) of a local directory. This runs on the remote host.
 
     ~/.cache/arignote/mirrors/NAME-1/
         lock            held by the agent (the helper process) of the run that uses the mirror
@@ -146,7 +146,7 @@ class Mirror:
         return Scanned(bool(self.leftovers() or self.held_files()), paths, idle_seconds)
 
     def leftovers(self) -> dict[str, Leftover]:
-        """Return the files that were written on this host but not copied back, as of `scan`."""
+        """Return the files from the last `scan` that were written here but never copied back."""
         folders = [f for f, packed in self._now.items() if packed != self.ours.get(f)]
         if not (folders and self.has_record):
             return {}
@@ -158,7 +158,8 @@ class Mirror:
             written = journal.written.get(path, UNKNOWN)
             state = WriteState.UNKNOWN if written else WriteState.OPEN
             state = WriteState.CLOSED if is_same(written, entry) else state
-            # Earlier releases recorded a file only at a barrier. Otherwise, the agent missed it.
+            # A file has no journal entry if the agent missed it, or if an earlier release, which
+            # only recorded files at barriers, wrote it. Treat a large one as possibly truncated.
             is_long = entry.size > _ONE_WRITE_BYTES
             if state is WriteState.UNKNOWN and is_long and self.unfinished.exists():
                 state = WriteState.OPEN
@@ -182,7 +183,7 @@ class Mirror:
             os.utime(self.root / RECORD)
 
     def compare(self, digests: dict[str, str]) -> list[str]:
-        """Return the directories that changed on either host, given the launcher's hashes."""
+        """Return the directories that have changed on either host since the last upload."""
         old = {folder: tree.digest(packed) for folder, packed in self.theirs.items()}
         self._differing = {
             folder
@@ -194,7 +195,7 @@ class Mirror:
         return list(self._differing)
 
     def prepare(self, folders: Tree, outdated: list[str], lazy: Collection[str]) -> Prepared:
-        """Make the cached copy match the local directory, except for files that must be uploaded.
+        """Prepare the cached copy for an upload, and return the files that it needs.
 
         Args:
             folders: the launcher's listings of the directories that `compare` returned.
@@ -221,6 +222,8 @@ class Mirror:
             if entry.type == Type.FILE and path not in needed and entry != theirs[path]
         }
         self.lazy = (needed.keys() | doubtful) & set(lazy)
+        # Record the affected paths before changing them. After an interruption, a half-updated file
+        # would otherwise be mistaken for the run's output.
         self._pending = sorted(needed.keys() | doubtful | now.keys() - wanted.keys())
         self._save()
         for path in outdated:
@@ -304,7 +307,7 @@ class Mirror:
             (self.root / name).unlink(missing_ok=True)
 
     def _records(self, folders: Collection[str], journal: Journal) -> tuple[Listing, Listing]:
-        """Return the remote and the local entries as of the last time that they were in sync."""
+        """Return the file metadata on this host and on the local host as of their last sync."""
         return (
             unpacked(self.ours, folders) | self._our_changes | journal.ours,
             unpacked(self.theirs, folders) | self._their_changes | journal.theirs,

@@ -32,8 +32,8 @@ class MirrorSet:
     """The mirrors (cached copies) of one local directory on the remote hosts in `names`.
 
     Args:
-        title: distinguishes these mirrors from those of other paths in the same directory, across
-            runs. All paths that do not exist yet share `NEW`.
+        title: a name that separates these mirrors from the mirrors of other paths in the same
+            directory, across runs. All paths that do not exist yet share `NEW`.
         former: a path in the directory whose mirrors from release 0.8.0 or earlier are reused.
 
     Attributes:
@@ -107,7 +107,7 @@ class MirrorSet:
             self.watch.close()
 
     def scan(self, listed: Callable[[], Tree]) -> list[str]:
-        """Scan the local directory and its remote copies; return the hosts with unfetched files.
+        """Scan the directory on all hosts, and return the hosts that have unfetched results.
 
         Args:
             listed: returns the tree of `self.listed`, or raises a UserError if it is too large.
@@ -126,7 +126,7 @@ class MirrorSet:
         retarget: Retarget | None = None,
         lazy: Collection[str] = (),
     ) -> None:
-        """Find the files that each remote copy needs, and remove those that were deleted locally.
+        """Find the files to upload to each host, and delete remote files that are gone locally.
 
         Args:
             has_own_caches: whether workers run in the original directory and fill its caches.
@@ -172,7 +172,10 @@ class MirrorSet:
         self._files.clear()
 
     def _choose_files(self, name: str, asked: Sequence[str], doubtful: Mapping[str, str]) -> None:
-        """Select the requested files to upload, skipping unlisted, secret and unchanged files."""
+        """Select which of a host's requested files to upload.
+
+        Files are skipped if they are unchanged, private, or not part of the local listing.
+        """
         asked = [*asked, *doubtful]
         entries = tree.unpacked(self.tree, set(map(parent_of, asked)))
         self._files[name], self._withheld[name] = {}, []

@@ -15,7 +15,7 @@ from arignote.ssh.files.mirror import RECORD, UNFINISHED, Mirror
 from arignote.ssh.protocol.agent import Reopened
 
 _LOCK_SECONDS = 60.0
-"""The launcher stops the agents that it knows to be orphaned, but others may still be exiting."""
+"""How long to wait for a mirror's lock, which an agent that is still exiting may hold."""
 _UNUSED_SECONDS = 30 * 86400
 
 
@@ -87,7 +87,10 @@ def adopt(mirror: Mirror, name: str, folder: str) -> None:
 
 
 def prune(mirrors: Path) -> None:
-    """Delete the cached copies unused for 30 days, unless they may hold unfetched results."""
+    """Delete the cached directory copies that have not been used for 30 days.
+
+    A copy is kept if it may hold results that were never copied back.
+    """
     for root in mirrors.iterdir():
         with suppress(OSError, UserError), (root / "lock").open("r+") as lock:
             if time.time() - (root / RECORD).stat().st_mtime < _UNUSED_SECONDS:

@@ -34,10 +34,10 @@ _NO_TOKEN = re.compile(r"401 (Client Error|Unauthorized)|GatedRepoError|private 
 def about_arguments(
     hosts: Hosts, names: Sequence[str], root: Path, words: Sequence[str]
 ) -> list[str]:
-    """Return warnings for path arguments outside the working directory that a host is missing.
+    """Return a warning for each path argument that does not exist on a remote host.
 
-    This applies to hosts without mirrors. It is not an error, because only rank 0 may need the
-    path.
+    This applies to paths outside the working directory, on hosts that get no copies. It is not an
+    error, because rank 0 may be the only worker that needs the path.
     """
     lines = []
     named = {

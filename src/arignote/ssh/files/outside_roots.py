@@ -30,9 +30,10 @@ COUNT_SECONDS = 10.0
 
 
 class OutsideRoot:
-    """A group of `paths` outside the working directory, with a directory `root` containing them.
+    """A group of `paths` outside the working directory that are copied together.
 
-    A root that is mirrored is a parent of its paths, so that the run can create or replace them.
+    The directory `root` contains all of them. A root that is mirrored is a parent of its paths, so
+    that the run can create or replace them.
 
     Args:
         is_new: whether the paths do not exist yet.
@@ -81,7 +82,7 @@ class OutsideRoot:
         return path.is_relative_to(self.root) and self.scope.covers(self.relative(path))
 
     def scan(self, before_reading: Callable[[str], None] | None = None) -> OutsideScan:
-        """Return a new scan of exactly these paths, without similarly named files next to them."""
+        """Return a new scan of this group's paths, excluding similarly named files next to them."""
         return OutsideScan(self.root, self.scope.without_siblings(), before_reading)
 
 
@@ -96,7 +97,7 @@ def one_root(paths: Sequence[Path]) -> OutsideRoot:
 def roots_for(
     paths: Collection[Path], stems: Collection[Path], others: Collection[Path]
 ) -> list[OutsideRoot]:
-    """Group paths into roots: one per directory, and one for the files that share a parent.
+    """Group paths for copying. Each directory is a group, and files are grouped by parent.
 
     Outer roots come first. If there would be too many roots, they are merged into one.
     """
@@ -127,7 +128,10 @@ def roots_for_new(
 
 
 def siblings_in(root: Path, scope: Scope) -> list[str]:
-    """Return the copyable files named after a user-specified path, like `run.log` for `run`."""
+    """Return the files whose names start with a path argument, such as `run.log` for `run`.
+
+    Files that must never be copied are omitted.
+    """
     folders = {parent_of(stem) for stem in scope.fields()[1]}
     paths = (folder + name for folder in folders for name in scope.names_in(root, folder))
     return sorted(
@@ -267,9 +271,9 @@ def own_path(path: str) -> str:
 
 
 def written_at(paths: list[str], since_ns: int) -> dict[str, Listing]:
-    """List the files under each path that changed since `since_ns`, by relative path.
+    """Return the files under each of `paths` that have changed since the time `since_ns`.
 
-    If a path is itself a file, its relative path is an empty string.
+    The files are keyed by relative path, which is empty if the path is itself a file.
     """
     deadline, found = time.monotonic() + COUNT_SECONDS, {}
     for path in filter(own_path, paths):

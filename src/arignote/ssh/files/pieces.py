@@ -23,9 +23,9 @@ _REQUESTS = 4
 _LEAST_BYTES, _FIRST_BYTES, _MOST_BYTES = 1 << 12, 1 << 16, 1 << 21
 _MOST_PIECES = 256
 _QUEUE_SECONDS = 0.02
-"""How much longer than the fastest request a request may take before the size is reduced."""
+"""The tolerated queuing delay, relative to the fastest request. Above it, requests get smaller."""
 _URGENT_SECONDS = 0.2
-"""The same tolerance while a worker is waiting for files."""
+"""The tolerated queuing delay while a worker is waiting for files."""
 
 
 class Carrier:

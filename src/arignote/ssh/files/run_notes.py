@@ -89,7 +89,10 @@ class RunNote:
         return False
 
     def twin(self) -> Path | None:
-        """Return the original record's path if the user copied the working directory, or None."""
+        """Return the path of the original record if the user has copied the working directory.
+
+        Otherwise, return None.
+        """
         root = self.path.parents[2]
         with suppress(OSError):
             if self.working.stat().st_ino == self.inode and not self.working.samefile(root):
@@ -98,7 +101,7 @@ class RunNote:
 
 
 def interrupted_runs(root: Path) -> Iterator[RunNote]:
-    """Yield the record of each run that did not finish cleanly, holding its lock meanwhile."""
+    """Yield the record of each run that did not finish cleanly, locking each in turn."""
     for path in sorted((root / _FOLDER).glob("*.json")):
         with closing(RunNote(root, path.stem)) as note:
             if not note.take():

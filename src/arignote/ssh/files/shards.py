@@ -60,7 +60,10 @@ def may_be_shard(path: str) -> bool:
 
 
 def of_other_ranks(path: str, own: Collection[int], others: Collection[int]) -> Iterator[str]:
-    """Yield variants of a shard's `path` with a rank in `own` replaced by each rank in `others`."""
+    """Given the `path` of one rank's checkpoint shard, yield the paths of other ranks' shards.
+
+    Each number in `path` that is a rank in `own` is replaced with each rank in `others`.
+    """
     for number in _NUMBER.finditer(path):
         for rank in others if number["rank"] and int(number[0]) in own else ():
             yield f"{path[: number.start()]}{rank:0{len(number[0])}}{path[number.end() :]}"
@@ -72,7 +75,7 @@ def is_nearer(time_ns: int, first_ns: int, second_ns: int) -> bool:
 
 
 def note(original: Original, lagging: Mapping[str, tuple[str, int]]) -> None:
-    """Record the outdated shards for which another shard of the same checkpoint is newer.
+    """Record the shards that are older than the other shards of their checkpoint.
 
     Args:
         lagging: for each path, the host and the mtime of the version that did not arrive.

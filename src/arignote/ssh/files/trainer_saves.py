@@ -52,7 +52,7 @@ class TrainerSaves:
             self.begun.add(path)
 
     def ask(self, names: Collection[str]) -> dict[str, list[str]]:
-        """Ask these hosts which checkpoints were started in their copy of the working directory."""
+        """Return the checkpoints that the Trainer has started to write on each of these hosts."""
         return self._hosts.each(lambda one: one.agent.mirrors.begun_saves(WORKING), names)
 
     def move_half_written(

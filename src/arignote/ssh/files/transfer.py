@@ -83,7 +83,7 @@ def upload(
     """
     with ExitStack() as stack:
         names = stack.enter_context(open(memory_file("names"), "w+b", 0))  # noqa: PTH123
-        # rsync would take a name that begins with # for a comment.
+        # Prefix each name with `./`, because rsync treats a leading `#` as a comment.
         write_all(names, b"".join(b"./" + os.fsencode(path) + b"\0" for path in paths))
         names.seek(0)
         pack = [_PACK[0], *(["--dereference"] if follows_symlinks else []), *_PACK[1:]]

@@ -1,4 +1,4 @@
-"""Detect paths outside the working directory that a worker needs but only another host has.
+"""Detect when a worker needs a path outside the working directory that only another host has.
 
 Workers report the outside paths that they fail to find, list, read or write (see
 `worker/outside_uses.py`). The launcher then asks all hosts what they have at those paths. This only
@@ -42,14 +42,14 @@ class Use(NamedTuple):
 
 
 class MissingPath(NamedTuple):
-    """A path that a worker needed and did not have, but that exists on the host `owner`."""
+    """A path that is missing or outdated on a worker's host, but exists on the host `owner`."""
 
     use: Use
     path: Path
     owner: str
     is_new: bool
     version: str = ""
-    """If set, the owner's version, which the worker missed even if it now has another one."""
+    """If set, the owner's version of the file. Any other version counts as missing."""
 
 
 class Unshared:
@@ -111,7 +111,7 @@ class Unshared:
                 self._writes[paths.pop(use).parent][use] = None
             elif use.how == MISSES:
                 self._misses[use.host, path] += 1
-        # Ask a worker's own host last, so that a shared disk shows all that the other hosts saw.
+        # Ask the worker's host last. On a shared disk, it then has every file that the others saw.
         others = {
             host: self._ask(host, {u: names.there(p) for u, p in paths.items() if u.host != host})
             for host, names in self._names.items()
@@ -192,7 +192,7 @@ class Unshared:
                 self._tell(missed)
 
     def _is_due(self, missed: MissingPath) -> bool:
-        # If the owner has missed the path too, each host probably fills a cache of its own.
+        # If the owner has missed the path too, it is probably a per-host cache.
         is_cache = missed.is_new and not missed.version and self._misses[missed.owner, missed.path]
         if is_cache and self._misses[missed.use.host, missed.path] < _POLLS:
             return False

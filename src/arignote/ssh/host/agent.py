@@ -89,7 +89,7 @@ class Agent:
             "directory is not affected."
         )
         self._tell(events.Said(line))
-        # The caller holds a lock that the clean-up needs.
+        # Clean up in the main thread, because the caller holds a lock that the cleanup needs.
         self._channel.close()
         os.kill(os.getpid(), signal.SIGTERM)
 
@@ -137,6 +137,6 @@ def main() -> NoReturn:
 
 
 def _leave(number: int, _: object) -> NoReturn:
-    # The launcher sends SIGTERM when the channel has closed, which must not end the clean-up.
+    # The launcher sends SIGTERM after closing the channel, which must not interrupt the cleanup.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     raise SystemExit(128 + number)

@@ -14,7 +14,7 @@ from pathlib import Path
 _SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "fish", "csh", "tcsh")
 _PYTHON = re.compile(rf"python(3(\.{sys.version_info.minor})?)?")
 _PYTHON_IN_SHELL = b"#!/bin/sh\n'''exec'"
-"""How pip starts a console script when the interpreter's path is too long for a shebang."""
+"""The header of a pip console script if the interpreter's path is too long for a shebang."""
 _BINARY = b"\x7fELF"
 
 
@@ -87,7 +87,7 @@ def find(words: Sequence[str], path: str) -> list[str] | None:
 
 
 def search_path(path: str) -> str:
-    """Return a PATH on which a shell script finds this Python and its console commands."""
+    """Return a PATH that lets shell scripts find this Python and its console scripts."""
     python = Path(sys.executable)
     folders = path.split(os.pathsep) if path else os.defpath.split(os.pathsep)
     if shutil.which(python.name, path=path) != sys.executable:
@@ -129,7 +129,7 @@ def _is_valid_python(path: str) -> bool:
 
 
 def _start_of(word: str) -> bytes:
-    """Return the first 256 bytes of a file, or no bytes if `word` is not a readable file."""
+    """Return the first 256 bytes of the file `word`, or `b""` if it is not a readable file."""
     if not (os.path.isfile(word) and os.access(word, os.R_OK)):  # noqa: PTH113
         return b""
     with Path(word).open("rb") as file:

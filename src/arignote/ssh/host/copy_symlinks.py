@@ -1,4 +1,4 @@
-"""Create temporary symlinks from the original paths of `--copy` to their copies on a host.
+"""Create temporary symlinks on a remote host, so that `--copy` files keep their original paths.
 
 Python code in the workers is redirected anyway, so the links are for shells and native libraries.
 The agent removes them when it exits.
@@ -22,7 +22,8 @@ _PREFIX = "links-"
 class CopySymlinks:
     """Creates and removes the symlinks from the original paths of copied files to the copies.
 
-    They are listed in a locked file, so that the next agent can clean up if this agent is killed.
+    The symlinks are recorded in a locked file, so that the next agent can clean up if this agent is
+    killed.
     """
 
     def __init__(self) -> None:
@@ -61,7 +62,8 @@ class CopySymlinks:
         elif (
             name.is_dir() and target.is_dir() and not (name.samefile(target) or _is_in_mirror(name))
         ):
-            # An earlier run that failed without these files has often created their directory.
+            # The directory may exist because an earlier, failed run created it, so link its
+            # contents.
             with os.scandir(target) as entries:
                 own = set(os.listdir(name))  # noqa: PTH208
                 children = [one.name for one in entries if one.name not in own or one.is_dir()]

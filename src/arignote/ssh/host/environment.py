@@ -23,7 +23,7 @@ _CACHES = {
     **{name: ["HF_HOME"] for name in ("HF_HUB_CACHE", "HF_DATASETS_CACHE", "TRANSFORMERS_CACHE")},
     "XDG_CACHE_HOME": list(_HOMES),
 }
-"""The caches that a library creates when they are missing, and the `_HOMES` that each replaces."""
+"""Maps each variable for a cache that is created on demand to the `_HOMES` that it overrides."""
 
 
 def with_offered(
@@ -77,7 +77,7 @@ def _has_interfaces(name: str, value: str) -> bool:
     present = [interface for interface, addresses in interface_addresses().items() if addresses]
     if name == "GLOO_SOCKET_IFNAME":
         return all(interface in present for interface in value.split(","))
-    # NCCL takes a list of prefixes. After `=` they are whole names, and `^` excludes them.
+    # NCCL takes a list of prefixes. A leading `=` means exact names, and `^` negates the list.
     if value.startswith("^"):
         return True
     wanted = tuple(item.partition(":")[0] for item in value.removeprefix("=").split(",") if item)

@@ -64,7 +64,7 @@ class Files(Mirrors):
 
     @property
     def saves(self) -> Path | None:
-        """The directory where workers record new checkpoints; None unless they run in a copy."""
+        """The directory in which workers record new checkpoints, if they run in a cached copy."""
         return self._mirrors[WORKING].saves if WORKING in self._mirrors else None
 
     def open(

@@ -90,7 +90,7 @@ class OutsidePaths(Outside):
         offered: dict[str, str],
         variables: dict[str, str],
     ) -> list[str] | None:
-        """Return the files missing from a Hub cache entry, or None if it is at another commit."""
+        """Return the files missing from a cached Hub repository, or None if its commit differs."""
         environment, _ = with_offered(os.environ, offered)
         self._entry = hub_cache.folders(environment | variables)[cache] / entry
         own = hub_cache.refs_in(self._entry)

@@ -43,7 +43,7 @@ class Port(protocol.Port):
         return int(self._holder.getsockname()[1])
 
     def listen(self, word: str, *, everywhere: bool) -> None:
-        """Listen on the reserved port, replying to each client with `word` and its own address."""
+        """Listen on the reserved port, and send each client `word` and the client's address."""
         self.stop_listening()
         port = self._holder.getsockname()[1]
         if everywhere and socket.has_dualstack_ipv6():
@@ -66,9 +66,9 @@ class Port(protocol.Port):
     def dial(
         self, addresses: list[str], port: int, word: str, seconds: float
     ) -> protocol.Reached | None:
-        """Try all `addresses`, and return one whose server replies with `word`, or None on timeout.
+        """Connect to all `addresses` in parallel, and return one that replies with `word`.
 
-        The first address wins if it answers within a second, however fast the others are.
+        The first address is preferred if it replies within a second. Return None on timeout.
         """
         begun = time.monotonic()
         deadline = begun + seconds
@@ -82,7 +82,8 @@ class Port(protocol.Port):
                     socket.create_connection((address, port), left) as peer,
                     peer.makefile("rb") as answer,
                 ):
-                    # Another machine may have the same private address, or a tunnel be half open.
+                    # Check the token, because another machine may have the same private address, or
+                    # a tunnel may be only half open.
                     if answer.read(len(word)) == word.encode():
                         source = answer.readline(_ADDRESS_BYTES).decode(errors="replace").strip()
                         found.put(protocol.Reached(address, source))
@@ -116,7 +117,8 @@ class Port(protocol.Port):
 def _answer(listener: socket.socket, word: str) -> None:
     """Reply to each client with `word` and the client's address, until the listener closes.
 
-    Anyone may connect, so each host reports its own address to the launcher instead.
+    Anyone can connect, so we do not record the clients. Each host reports the address that it
+    received to the launcher instead.
     """
     with suppress(OSError):
         while True:

@@ -23,7 +23,7 @@ class Process(protocol.Process):
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
-        # Our children must not inherit the tag.
+        # Child processes must not inherit the tag, or they would be mistaken for agents.
         self._tag = os.environ.pop(tags.TAG_VARIABLE, "")
 
     def allow_open_files(self, count: int) -> None:
@@ -91,7 +91,7 @@ def _left_of(processes: Collection[psutil.Process]) -> list[psutil.Process]:
 
 def _is_running(process: psutil.Process) -> bool:
     with suppress(psutil.Error):
-        # A dead process keeps its locks until the last of its threads has ended.
+        # A zombie process keeps its locks until its last thread has exited.
         is_dead = process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1
         return bool(process.is_running() and not is_dead)
     return False

@@ -13,7 +13,7 @@ from arignote.base.trackers import TRACKER_SECONDS, is_tracker
 
 _PR_SET_CHILD_SUBREAPER = 36
 _DYING_SECONDS = 10.0
-"""How long we wait for killed processes. One that hangs in a driver may never end."""
+"""How long to wait for killed processes. A process that is stuck in a driver may never exit."""
 _LOOK_SECONDS = 0.02
 
 

@@ -26,7 +26,7 @@ from arignote.base.orphans import die_with_parent
 
 _AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
 _READ_EARLY = ("LD_", "PYTHON", "TORCH_")
-"""The prefixes of the variables that the loader, Python and `import torch` read."""
+"""The prefixes of environment variables that the dynamic loader, Python or `import torch` reads."""
 # Keep a file such as json.py in the current directory from shadowing an import.
 _PROGRAM = f"import sys; sys.path[:] = filter(None, sys.path); from {__name__} import main; main()"
 
@@ -34,7 +34,7 @@ _PROGRAM = f"import sys; sys.path[:] = filter(None, sys.path); from {__name__} i
 class Standby:
     """A subprocess that imports torch in advance and then waits to be told to run torchrun.
 
-    Only the main thread may create one, because the process dies with the thread that started it.
+    Create it only in the main thread, because the process dies with the thread that started it.
     """
 
     def __init__(self, environment: Mapping[str, str]) -> None:
@@ -58,7 +58,7 @@ class Standby:
 
     def go(self, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
         """Tell the waiting process to run torchrun in the current directory."""
-        # If the process has ended, its exit code and its log say why.
+        # If the process has already exited, its exit code and log are reported later.
         with suppress(BrokenPipeError), cast("IO[bytes]", self.process.stdin) as pipe:
             pipe.write(json.dumps([str(Path.cwd()), environment, arguments]).encode())
 

@@ -29,7 +29,7 @@ class Streams:
 
     def __init__(self, folder: Path, ranks: list[int], terminal: dict[str, list[int]]) -> None:
         self._readers: dict[int, tuple[int, int]] = {}
-        """For each file that we read, the rank of the worker and the descriptor that it writes."""
+        """Maps each file descriptor that we read to the worker's rank and stream (1 or 2)."""
         self._terminals: list[int] = []
         self._keyboard: list[int] = []
         self._held: list[int] = []
@@ -44,7 +44,7 @@ class Streams:
                 paths[0].symlink_to(os.devnull)
             for descriptor in (1, 2):
                 if rank == 0 and descriptor in terminal["merged"]:
-                    # One stream keeps a progress bar and the lines around it in their order.
+                    # Share one stream, so that progress bars and other output stay in order.
                     paths[descriptor].symlink_to(paths[1])
                 else:
                     make = self._terminal if descriptor in terminals else _pipe

@@ -44,7 +44,7 @@ class Torchrun(protocol.Torchrun):
     control directory. This class forwards their names to the launcher.
 
     Args:
-        tell: sends the launcher an event.
+        tell: a function that sends an event to the launcher.
     """
 
     def __init__(self, tell: Callable[[News], None], files: Files) -> None:
@@ -77,7 +77,7 @@ class Torchrun(protocol.Torchrun):
         files: Mapping[str, Any] | None,
         program: dict[str, Any] | None,
     ) -> list[str]:
-        """Start torchrun in the current directory; return the names of variables not forwarded.
+        """Start torchrun, and return the names of the environment variables that were skipped.
 
         Args:
             offered: environment variables that are set only if their values are valid on this host.
@@ -88,7 +88,7 @@ class Torchrun(protocol.Torchrun):
         """
         folder = self._folder = Path(tempfile.mkdtemp(prefix="arignote-"))
         if not control.is_own_folder(folder):
-            # TMPDIR shows another owner, as on NFS with root_squash.
+            # Files in TMPDIR get a different owner, as on NFS with root_squash, so use /tmp.
             folder.rmdir()
             folder = self._folder = Path(tempfile.mkdtemp(prefix="arignote-", dir="/tmp"))
         self._files.control_folder = folder
@@ -121,7 +121,7 @@ class Torchrun(protocol.Torchrun):
         is_command = not command.is_script(words)
         path = command.search_path(environment.get("PATH", ""))
         if program is not None and command.is_shell_script(words):
-            # We cannot watch a shell read its variables, as we do with Python.
+            # We cannot intercept a shell's reads of environment variables, so search its script.
             unset = set(program["variables"]) - environment.keys()
             for name in unset & command.variables_in(words):
                 (folder / f"{UNSET}{name}").touch()
@@ -130,7 +130,7 @@ class Torchrun(protocol.Torchrun):
         if files is not None or program is not None or is_command:
             search_path = [_SITE, *filter(None, [environment.get("PYTHONPATH")])]
             overrides["PYTHONPATH"] = os.pathsep.join(search_path)
-        # If the script has been deleted since the check, Python says so.
+        # If the script has been deleted since `can_start`, let Python report the error.
         arguments = command.find(words, path) or [sys.executable, *words]
         (folder / wrapper.JOB).write_text(json.dumps([arguments, overrides, is_command]))
         standby, self._standby = self._standby, None
@@ -192,7 +192,7 @@ class Torchrun(protocol.Torchrun):
         try:
             self._pass_on(standby, folder, streams)
         except OSError:
-            # An agent that ends removes the control folder without waiting for this thread.
+            # On exit, the agent removes the control directory without waiting for this thread.
             if not self._is_over.is_set():
                 raise
 
@@ -208,7 +208,7 @@ class Torchrun(protocol.Torchrun):
                 # List the markers first but send them last, so that output precedes an exit.
                 code = standby.process.poll()
                 marks = set(folder.iterdir()) - told
-                # The user may delete the mirror, into which this link leads.
+                # This symlink points into the mirror, which the user may delete.
                 with suppress(FileNotFoundError):
                     marks |= set((folder / SAVES).iterdir()) - told
                 for rank, descriptor, data in streams.read():
@@ -221,6 +221,7 @@ class Torchrun(protocol.Torchrun):
                     with suppress(ValueError, KeyError, TypeError):
                         self._tell(build(*json.loads(line)))
                 told |= marks
+                # Keep the order, since the launcher uses it to break ties between failures.
                 for mark in sorted(marks, key=_time_of):
                     self._tell_of(mark)
                 if code and not has_ended:

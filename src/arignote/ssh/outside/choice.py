@@ -41,9 +41,10 @@ from arignote.ssh.outside.remarks import OutsideRemarks
 
 
 class OutsidePaths:
-    """Decides how the hosts in `names` access the command's paths outside the working directory.
+    """Decides whether each remote host needs a copy of the paths outside the working directory.
 
-    The first `compare` call decides. Only the main thread calls these methods, except for `open`.
+    The first call to `compare` makes the decision. Only the main thread calls these methods, except
+    for `open`.
 
     Args:
         folders: the working directory of each host, once it has one.
@@ -116,7 +117,7 @@ class OutsidePaths:
         }
 
     def send(self) -> None:
-        """Send the files that `compare` has found."""
+        """Upload the files that `compare` selected."""
         for copies in self.copies:
             copies.send(with_tilde(Path(str(copies.outside))))
 
@@ -146,7 +147,10 @@ class OutsidePaths:
         return copy or self.own[name].real.get(path)
 
     def name_unshared_writes(self) -> None:
-        """Warn about unsynced writes to symlink targets or to a remote host's existing paths."""
+        """Warn about files that the run wrote but that were not synced between the hosts.
+
+        These are files behind symlinks, and files in a remote host's own version of a path.
+        """
         for copies in self.copies:
             copies.name_changes_behind_symlinks()
         for name in sorted(self.own.keys() & set(self._hosts.answering)):
@@ -255,7 +259,7 @@ class OutsidePaths:
                 lacking += [name] if self._needs_copy_of_empty(name, outside) else []
                 continue
             if ignore.excludes_contents(outside.whole):
-                continue  # The host uses its own files, and we never read ours.
+                continue  # The host keeps its files, since the local ones are excluded.
             compared = host.compare(list(outside.paths), self._most_gb)
             if not compared.is_whole:
                 self.remarks.not_compared(name, outside)

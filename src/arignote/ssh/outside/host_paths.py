@@ -99,14 +99,17 @@ class HostPaths:
         return found
 
     def redirects(self, name: str) -> dict[str, str]:
-        """Map each name that a script may use for a `--copy` path to its location on a host."""
+        """Return the location of each `--copy` path on a host.
+
+        The keys are all the names that a script may use for such a path.
+        """
         if name not in self._outside.own:
             return {}
         names, found = self._names_on(name), {}
         for path, real in self._named.asked.items():
             usual, there = [*names.usual(path), *names.usual(real)], self._outside.there(name, real)
             if real.is_relative_to(self._root):
-                # A link leads into the working directory, which the host has anyway.
+                # The path is a symlink into the working directory, which the host already has.
                 usual, there = names.usual(path), str(names.folder / real.relative_to(self._root))
             # A script that adds a suffix to another named path looks in that path's mirror.
             usual += [
@@ -159,7 +162,7 @@ class HostPaths:
         return PathNames(self._root, self._folders[name], home, self._originals(name) | mirrors)
 
     def _originals(self, name: str) -> dict[str, str]:
-        """Map each existing directory that a host uses instead of a copy to its local path."""
+        """Return the host's own directories that it uses instead of copies, as {remote: local}."""
         real = self._outside.own[name].real if name in self._outside.own else {}
         own = (
             path
@@ -169,7 +172,10 @@ class HostPaths:
         return {real[path]: str(path) for path in own}
 
     def _as_siblings(self, outside: OutsideRoot) -> dict[str, str]:
-        """Return the aliases that arise when a script adds a suffix to another copied path."""
+        """Return extra names under which a script may access the paths in `outside`.
+
+        For example, a script that appends `_old` to the copy of `run` means the copy of `run_old`.
+        """
         return {
             f"{mirror}/{sibling}": outside.relative(other.root / sibling)
             for other in self._outside.copies
@@ -179,7 +185,7 @@ class HostPaths:
         }
 
     def _typed_names(self, name: str, outside: OutsideRoot) -> dict[str, str]:
-        """Map the path arguments, as a remote host resolves them, to relative paths in the copy."""
+        """Map each path argument, as it resolves on a remote host, to its location in the copy."""
         home, usual, found = self._hosts.by_name[name].facts.home, self._names_on(name), {}
         for text, path, *_ in self._named.spellings():
             if path in outside.paths:

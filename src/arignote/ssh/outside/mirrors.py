@@ -94,9 +94,12 @@ class OutsideMirrors(MirrorSet):
         self.compare(retarget=retarget, lazy=self.lazy)
 
     def setup_for(self, name: str, typed: Mapping[str, str]) -> dict[str, Any]:
-        """Return a host's arguments for `worker.outside.Folder`, with `typed` as extra aliases."""
+        """Return the settings that a host's workers need to access this directory.
+
+        These are the arguments of `worker.outside.Folder`. `typed` has additional path aliases.
+        """
         outside, own = self.outside, self.paths.get(name, str(self.root))
-        # A script may broadcast the path that its own host has for a file.
+        # A script may broadcast a host-specific path, so add aliases for all other hosts' paths.
         roots = {str(self.root), *self.paths.values()} - {own}
         paths = list(map(outside.relative, outside.paths))
         names = {str(Path(root, path)): path for root in roots for path in paths}

@@ -17,11 +17,11 @@ class Spelling(NamedTuple):
     """One occurrence of a path in the command line or in a symlink."""
 
     text: str
-    """The path as it is written, but absolute."""
+    """The path as the user wrote it, made absolute."""
     path: Path
     """The path with symlinks resolved."""
     option: str = ""
-    """The text that precedes it in the command, or the name of its link."""
+    """The text that precedes the path in the command, or the name of the symlink."""
     is_stem: bool = False
     """Whether appending a suffix to `text` gives a path in the same directory as `path`."""
 
@@ -47,7 +47,7 @@ class NamedPaths:
         """Record the symlinks that point from the working directory to paths outside of it."""
         for path, target in symlinks.items():
             real = Path(os.path.realpath(self.root / path))
-            # wandb links to its logs, and no script reads them.
+            # Skip symlinks to logs, which wandb creates and no script reads.
             if not (is_log(path) or privacy.why_never_copied(real) == privacy.HOME):
                 self.symlinks[path, target] = real
 
@@ -71,5 +71,5 @@ class NamedPaths:
 
 
 def _is_stem(text: str, path: Path) -> bool:
-    """Return whether `text` resolves to `path` without its last component being a symlink."""
+    """Return whether `text` refers to `path` and its last component is not a symlink."""
     return real_path(Path(text).parent, Path()) / Path(text).name == path

@@ -1,4 +1,4 @@
-"""Inspect a remote host's existing files at the command's paths, to see if a copy is needed."""
+"""Compare the paths in the command with a remote host's files, to decide if it needs a copy."""
 
 from __future__ import annotations
 

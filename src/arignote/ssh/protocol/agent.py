@@ -43,15 +43,15 @@ class Facts(NamedTuple):
     driver: str
     """The version of NVIDIA's driver, if `cuda` is not empty and the host has one."""
     compiler_problem: str
-    """What Triton is missing in order to compile, if this is a remote host with GPUs."""
+    """Why Triton cannot compile C code. It is only set on remote hosts with GPUs."""
     visible_gpus: int
     """The number of GPUs that torch will see. For AMD GPUs, it may be 1 even if there are more."""
     gpu_names: list[str]
-    """The models of all GPUs, including those that the user has hidden."""
+    """The models of all NVIDIA GPUs, including hidden ones. It is empty if torch sees no GPU."""
     gpu_problem: str
     """Why torch will see no GPU although the host has one, and what to do."""
     triton_key: str = ""
-    """With a compiler problem, the key that a prebuilt module must match (`triton_module.py`)."""
+    """If Triton cannot compile, the key that a prebuilt module must match (`triton_module.py`)."""
 
 
 class Reached(NamedTuple):
@@ -69,7 +69,8 @@ class MirrorName(NamedTuple):
     digest: str
     folder: str
     is_pooled: bool = False
-    """Whether runs with other paths share the name, and so must not take an unfinished mirror."""
+    """Whether runs with different paths share this name. If so, a run does not prefer an
+    interrupted run's mirror over the others."""
 
 
 class Reopened(Enum):
@@ -77,34 +78,37 @@ class Reopened(Enum):
 
     ABSENT = auto()
     TAKEN = auto()
-    """A later run has used the mirror, and has therefore fetched its files."""
+    """A later run has reused the mirror, and has therefore already fetched its files."""
     CLEAN = auto()
+    """The mirror has no files to copy back. It is now locked."""
     HAS_LEFTOVERS = auto()
-    """With `CLEAN` and `HAS_LEFTOVERS`, the mirror is now locked."""
+    """The mirror has files that were never copied back. It is now locked."""
 
 
 class Scanned(NamedTuple):
     """The result of scanning a remote host's cached directory copy before an upload."""
 
     has_leftovers: bool
+    """Whether an earlier run wrote files there that were never copied back."""
     cache_paths: list[str]
     idle_seconds: float
     """`cache_paths` and `idle_seconds` are the arguments of `caches.outdated`."""
 
 
 class Prepared(NamedTuple):
-    """A remote host's reply that lists the files it needs to update its copy of a directory."""
+    """A remote host's list of the files that the launcher must upload to update its copy."""
 
     files: list[str]
     doubtful: dict[str, str]
-    """Hashes of files whose originals have the same size and mtime but a new ctime or inode."""
+    """The hashes of files that may be outdated: the original has a new ctime or inode, but the same
+    size and mtime. The launcher uploads such a file only if its hash differs."""
     kept: int
     aside: str
-    """Where an earlier run's files were backed up. `kept` is their number."""
+    """The directory to which `kept` files from an earlier run were backed up, if any."""
 
 
 class WriteState(Enum):
-    """Whether a run finished writing a file, left it open, or ended without recording it."""
+    """The state in which a run left a file that it wrote: closed, still open or unknown."""
 
     CLOSED = auto()
     OPEN = auto()
@@ -118,7 +122,7 @@ class Leftover(NamedTuple):
     entry: Entry
     state: WriteState
     bases: list[Entry]
-    """The entries that the local host may have at this path, unless the user has changed it."""
+    """The versions that the local host should have at this path, unless the user changed it."""
     folder: str
     """The nearest parent directory that existed on the local host."""
 
@@ -132,7 +136,10 @@ class Host(Protocol):
 
     @in_turn
     def use_triton_module(self, key: str, data: bytes = b"") -> bool:
-        """Use a prebuilt Triton C module if compatible. Without `data`, use a cached module."""
+        """Install a prebuilt Triton C module, and return whether it works on this host.
+
+        If `data` is empty, use the module that an earlier run cached under `key`.
+        """
 
     @in_turn
     def clock(self) -> float:
@@ -152,7 +159,9 @@ class Host(Protocol):
 
     @in_turn
     def add_usual_names(self, targets: dict[str, str], *, only_existing: bool) -> None:
-        """Create symlinks from original paths to their copies, which last until the agent exits.
+        """Create symlinks from the original paths of uploaded files to their copies on this host.
+
+        The symlinks are removed when the agent exits.
 
         Args:
             only_existing: skip missing targets, because a shell's `mkdir` fails on a dangling link.
@@ -168,7 +177,11 @@ class Port(Protocol):
 
     @in_turn
     def listen(self, word: str, *, everywhere: bool) -> None:
-        """Listen on the reserved port, and send each client `word` and the client's own address."""
+        """Listen on the reserved port for connectivity tests.
+
+        Each client receives the token `word`, followed by the client's address. Unless `everywhere`
+        is set, only loopback connections are accepted.
+        """
 
     @in_turn
     def stop_listening(self) -> None:
@@ -176,7 +189,11 @@ class Port(Protocol):
 
     @in_turn
     def dial(self, addresses: list[str], port: int, word: str, seconds: float) -> Reached | None:
-        """Test which of `addresses` replies with `word` on `port`, preferring the first address."""
+        """Try to connect to `port` at each of `addresses`, and return one that works.
+
+        The server must reply with the token `word`. The first address is preferred. Return None if
+        no address works within `seconds`.
+        """
 
     @in_turn
     def is_exposed(self, port: int) -> bool:
@@ -192,7 +209,10 @@ class Transfer(Protocol):
 
     @in_turn
     def end(self) -> str:
-        """Forward the process's output until it exits, and return its error message or ""."""
+        """Wait for rsync or tar to exit, and return its error message or an empty string.
+
+        In the meantime, the output of the process is forwarded to the launcher.
+        """
 
 
 class Mirrors(Protocol):
@@ -202,11 +222,18 @@ class Mirrors(Protocol):
     def open(
         self, key: str, name: MirrorName, run: str, number: int | None, former: MirrorName | None
     ) -> tuple[int, str]:
-        """Lock a cached copy and return its number and path. A new copy reuses `former`."""
+        """Lock a cached copy of a directory, and return the copy's number and path.
+
+        If `number` is None, use any unlocked copy. An empty copy takes over the files of `former`,
+        which is the name that release 0.8.0 and earlier used.
+        """
 
     @in_turn
     def reopen(self, key: str, path: str, run: str) -> Reopened:
-        """Lock the cached copy that an interrupted run used at `path`, if this host has it."""
+        """Find the cached copy that an interrupted run used, and return its state.
+
+        The copy is locked unless it is missing or a later run has reused it.
+        """
 
     @in_turn
     def release(self, key: str) -> None:
@@ -214,21 +241,30 @@ class Mirrors(Protocol):
 
     @in_turn
     def scan(self, key: str) -> Scanned:
-        """Scan a cached copy. An upload then continues with `compare`, `prepare` and `commit`."""
+        """Scan a cached directory copy, which is the first step of an upload.
+
+        The next steps are `compare`, `prepare` and `commit`. Each step stops any file sync.
+        """
 
     @in_turn
     def compare(self, key: str, digests: dict[str, str]) -> list[str]:
-        """Return the directories that changed on either host, given the launcher's hashes."""
+        """Return the directories that have changed on either host since the last upload.
+
+        `digests` has a hash of each directory listing on the local host.
+        """
 
     @in_turn
     def prepare(
         self, key: str, folders: dict[str, bytes], outdated: list[str], lazy: Collection[str]
     ) -> Prepared:
-        """Make a cached copy match the local directory, except for files that must be uploaded."""
+        """Prepare a cached copy for an upload, and return the files that it needs.
+
+        This deletes obsolete files, and creates directories, symlinks and placeholders.
+        """
 
     @in_turn
     def commit(self, key: str, withheld: list[str]) -> None:
-        """Record that the upload is complete, except for the files that the launcher `withheld`."""
+        """Record that an upload is complete, and delete the files in `withheld` from the copy."""
 
     @in_turn
     def follow(
@@ -243,13 +279,14 @@ class Mirrors(Protocol):
         Return the address of their socket and the directory for the workers' sentinel files.
 
         Args:
-            disks: for the key of each mirror on this host, its disk index and the arguments of the
-                directory's `Scope`.
+            disks: maps each mirror's key to its disk index and the arguments of its `Scope`.
+            ahead: how many seconds this host's clock is ahead of the local host's clock.
+            aliases: the path of the working directory on each host, with its inode there.
         """
 
     @in_turn
     def recover(self, key: str, disk: int, ahead: float) -> list[tuple[Change, Leftover]]:
-        """List the files that an earlier run did not copy back, and start serving them."""
+        """List the files that an earlier run did not copy back, and make them downloadable."""
 
     @in_turn
     def placeholders(self) -> list[str]:
@@ -284,7 +321,10 @@ class Outside(Protocol):
 
     @in_turn
     def listed(self, paths: list[str], most_gb: float) -> Listed:
-        """Scan `paths` and summarize their metadata. The next three methods use this scan."""
+        """Scan `paths`, and return a summary of the files' metadata.
+
+        `contents`, `sizes_in` and `contents_in` refer to the most recent scan.
+        """
 
     @in_turn
     def contents(self) -> dict[str, str]:
@@ -300,10 +340,10 @@ class Outside(Protocol):
 
     @in_turn
     def written_at(self, paths: list[str], since_ns: int) -> dict[str, Listing]:
-        """List the files under each path that changed since `since_ns`, by relative path."""
+        """Return the files under each of `paths` that have changed since the time `since_ns`."""
 
     def has_old_files(self, paths: list[str]) -> bool:
-        """Return whether any of these directories has a file from before the workers started."""
+        """Return whether any of these directories contains a file that predates the workers."""
 
     def examine(self, asked: Sequence[tuple[list[str], bool]]) -> list[Presence | None]:
         """Inspect several paths on this host in one request; see `presence.examine`."""
@@ -318,7 +358,10 @@ class Outside(Protocol):
         offered: dict[str, str],
         variables: dict[str, str],
     ) -> list[str] | None:
-        """Return the files missing from a cached Hub repo, or None if it is at another commit."""
+        """Return the `paths` that are missing from a repository in this host's Hugging Face cache.
+
+        Return None if one of the cached `refs` points to a different commit.
+        """
 
     @in_turn
     def stage_for_hub(self, paths: list[str]) -> str:
@@ -334,7 +377,10 @@ class Torchrun(Protocol):
 
     @in_turn
     def warm_up(self, offered: dict[str, str], variables: dict[str, str]) -> None:
-        """Start importing torch early, with the environment that `start` is expected to get."""
+        """Start a process that imports torch in advance, so that torchrun starts faster.
+
+        `start` only reuses the process if it gets a compatible environment.
+        """
 
     @in_turn
     def can_start(self, words: Sequence[str], offered: dict[str, str]) -> bool:
@@ -353,7 +399,10 @@ class Torchrun(Protocol):
         files: Mapping[str, Any] | None,
         program: dict[str, Any] | None,
     ) -> list[str]:
-        """Start torchrun, and return the `offered` environment variables that were not applied."""
+        """Start torchrun, and return the names of the environment variables that were skipped.
+
+        A variable in `offered` is skipped if its value is invalid on this host.
+        """
 
     @in_turn
     def signal(self, number: int) -> int:
@@ -365,7 +414,10 @@ class Torchrun(Protocol):
 
     @in_turn
     def stop(self, patience_seconds: float) -> None:
-        """Stop all processes after a grace period, and forward the workers' remaining output."""
+        """Wait up to `patience_seconds` for the workers to exit, then kill all processes.
+
+        Any remaining output is forwarded to the launcher.
+        """
 
 
 class Agent(Protocol):

@@ -18,7 +18,7 @@ from arignote.ssh.worker.protocol import Access
 
 
 class Claim(Enum):
-    """Whether a worker's write to a file next to a user-specified path starts syncing that file.
+    """Specifies whether a worker's write should start syncing a file next to a path argument.
 
     Such a file, like `run.log` for `run`, is called a sibling; see `sync/siblings.py`.
     """
@@ -31,9 +31,10 @@ class Claim(Enum):
 
 
 class Offer(NamedTuple):
-    """A host's reply to a file offer: how much of the file it has, and whether it can accept it."""
+    """A host's reply when it is offered a file: whether it needs the data and can store it."""
 
     has_all: bool = False
+    """Whether the host already has the complete data."""
     is_open: bool = False
     """Whether the file is open, so that the version cannot be applied now."""
     old_id: str = ""
@@ -43,31 +44,35 @@ class Offer(NamedTuple):
 
 
 class Read(NamedTuple):
-    """The result of reading file chunks: errors by key, and the data of all successful reads."""
+    """The result of reading file chunks: the data that was read, and the errors by content ID."""
 
     problems: dict[str, Problem]
     data: bytes
 
 
 class Remains(NamedTuple):
-    """The files that a remote host has not yet reported when its workers exit."""
+    """The files on a remote host that could not be synced before its workers exited."""
 
     incomplete: list[Change]
+    """The files that were still open or may be truncated."""
     outside: list[tuple[str, str]]
-    """The alias and path of each file that was written outside the mirror."""
+    """The files written under another host's working directory, as (directory, relative path)."""
 
 
 class Disk(Protocol):
     """RPC requests to one host's copy of a synchronized directory; see `sync/service.py`."""
 
     def offer(self, versions: Sequence[Change]) -> list[Offer]:
-        """Announce new file versions, and return how much of each version this host already has."""
+        """Offer new file versions to this host, and return how much of each it already has."""
 
     def digest(self, content_id: str, size: int) -> str:
         """Hash the first `size` bytes of a file version, or return "" if they are unavailable."""
 
     def reuse(self, old: str, new: str, total: int) -> bool:
-        """Stage file version `old` as a prefix of `new`, or return False if `old` has changed."""
+        """Reuse the existing file version `old` as the first part of the incoming version `new`.
+
+        Return False if `old` has changed, in which case all of `new` must be sent.
+        """
 
     def read(self, pieces: Sequence[Piece]) -> Read:
         """Read byte ranges of file versions. Each piece's key is a content ID."""
@@ -81,16 +86,25 @@ class Disk(Protocol):
     def apply(
         self, changes: Sequence[Change], seen: int, kept: Collection[str]
     ) -> dict[str, Problem]:
-        """Apply file changes on this host, and return the reason for each path that failed."""
+        """Apply file changes on this host, and return the reason for each path that failed.
+
+        See `Transition.apply` for `seen` and `kept`.
+        """
 
     def deliver(self, version: Change, seen: int) -> Problem:
         """Replace the placeholder of an on-demand file with its downloaded contents."""
 
     def note_arrivals(self, arrivals: Sequence[tuple[Change, Entry | None]]) -> None:
-        """Record that these file versions reached the local host, with their metadata there."""
+        """Record that these file versions have been copied back to the local host.
+
+        Each version is paired with the metadata of its file on the local host.
+        """
 
     def look(self, path: str, reads: bool) -> bool:
-        """Report pending changes because a worker needs `path`; return whether it exists here."""
+        """Report this host's pending file changes, and return whether `path` exists here.
+
+        The launcher sends this request when a worker on another host needs `path`.
+        """
 
     def is_locked(self, path: str) -> bool:
         """Return whether a process holds a lock on this host's copy of a file."""
@@ -105,7 +119,7 @@ class Disk(Protocol):
         """Report a remote host's final file changes after its workers have exited."""
 
     def settle(self, lacking: Collection[str]) -> None:
-        """Mark this host's file versions as synchronized, except the content IDs in `lacking`."""
+        """Mark this host's files as copied back, except for the content IDs in `lacking`."""
 
 
 class Launcher(Protocol):
@@ -113,26 +127,41 @@ class Launcher(Protocol):
 
     @quick
     def publish(self, report: ChangeReport | None, count: int, lines: Sequence[Lines]) -> list[str]:
-        """Submit a host's file changes and log lines; return the logs with lines still queued."""
+        """Submit a host's file changes and new log lines to the launcher.
+
+        Return the paths of the logs whose lines the launcher could not append yet.
+        """
 
     @quick
     def try_barrier(self, why_unwatched: str) -> float | None:
-        """Run `barrier` if that is possible without blocking, and otherwise return None."""
+        """Return the result of `barrier` if there is nothing to wait for, and otherwise None.
+
+        `why_unwatched` is the reason why inotify does not work on the calling host, if any.
+        """
 
     def barrier(self) -> float:
-        """Wait until every host has all file changes so far, and return `backlog_seconds()`."""
+        """Wait until all hosts have received all pending file changes.
+
+        Return the result of `backlog_seconds`.
+        """
 
     def backlog_seconds(self) -> float:
-        """Return an estimate of how many seconds a worker may have to wait for file transfers."""
+        """Estimate how many seconds a worker may have to wait for a checkpoint download."""
 
     def catch_up(self, path: str, access: Access) -> bool:
         """Wait for other hosts' changes to `path`, and return whether there were any."""
 
     def claim(self, path: str, claim: Claim) -> list[str]:
-        """Report a write next to a user-specified path; return the paths that are now synced."""
+        """Report that a worker will write a file whose name starts with a path argument.
+
+        Return the paths that are synced from now on as a result.
+        """
 
     def flush(self, path: str | None) -> None:
-        """Wait until all hosts agree on `path`. With None, wait until all files are copied back."""
+        """Wait until all hosts have received the pending changes to `path` and its contents.
+
+        If `path` is None, wait until the local host has received all pending changes.
+        """
 
     def fetch(self, path: str, waits: bool) -> str:
         """Download an on-demand file from the local host, and return an error message or ""."""

@@ -8,7 +8,7 @@ from arignote.ssh.rpc.interfaces import in_turn
 
 
 class Identity(NamedTuple):
-    """A PID and a start time (see `tags.start_of`) that identify an agent after a reconnect."""
+    """The PID and start time of an agent process, used to check that it is still running."""
 
     pid: int
     start: str
@@ -23,7 +23,7 @@ class Process(Protocol):
 
     @in_turn
     def outlast(self, seconds: float) -> Identity:
-        """Set how long this process waits for an unresponsive launcher, and return its identity."""
+        """Set the agent's timeout for an unresponsive launcher, and return the agent's identity."""
 
     @in_turn
     def other_tags(self) -> list[str]:

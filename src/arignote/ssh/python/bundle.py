@@ -40,7 +40,7 @@ class Bundle:
         files: the local path and version of each file, keyed by its relative path in the copy.
         starter: the same mapping for a minimal interpreter that can run `receiver.py`.
         glibc: the version of glibc that the copy needs, and a file that needs it.
-        order: the message that tells the receiver what to build.
+        order: the compressed manifest that tells the receiver what to install.
     """
 
     def __init__(self, contents: Contents) -> None:
@@ -120,7 +120,7 @@ class Bundle:
             self.files[f"{ROOT}{headers}/{name}"] = _source(str(headers.parent / name))
 
     def _rewrite(self, path: str) -> None:
-        """Rewrite the absolute paths in a shebang, `.pth` file or similar to use the copy."""
+        """Rewrite the absolute paths in a script or config file so that they point to the copy."""
         folder, _, name = path.rpartition("/")
         if name == "pyvenv.cfg":
             change = _moved_configuration
@@ -166,7 +166,7 @@ class Bundle:
     def _free_interpreter(self) -> None:
         """Make the interpreter's RPATH relative, so pyenv's Python always finds libpython.
 
-        Without this, it would fail in a script that replaces LD_LIBRARY_PATH.
+        Otherwise, the interpreter would fail to start if a script replaces LD_LIBRARY_PATH.
         """
         program = interpreter()
         header = header_of(program)

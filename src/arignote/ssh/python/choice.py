@@ -39,7 +39,10 @@ class Pythons:
         self._warnings: set[str] = set()
 
     def start_agent(self, connection: AgentConnection) -> bool:
-        """Log in and start the host's helper process. Return False if `bring` is needed first."""
+        """Log in to a host and start Arignote's helper process (the agent) there.
+
+        Return False if the local Python environment must first be uploaded with `bring`.
+        """
         named = self._settings.python
         connection.log_in()
         if not connection.is_remote:

@@ -45,7 +45,7 @@ class Obstacle(NamedTuple):
 
 
 class Machine(NamedTuple):
-    """A remote host's output for each system check command. A failed command yields ""."""
+    """The output of the compatibility check commands on a remote host (empty if one failed)."""
 
     system: str
     libc: str

@@ -25,12 +25,12 @@ from arignote.ssh.python.installed import in_working_folder, is_in_site, names_i
 
 _MODULES = tuple(all_suffixes())
 _NEVER = frozenset({"__pycache__", "direct_url.json", "pip.conf", ".git"})
-"""Each host compiles its own bytecode, and the others may contain a URL with a password."""
+"""Names that are never copied: bytecode, and files that may contain a URL with a password."""
 _OF_VENV = ("bin", "include", "lib", "lib64")
-"""The rest of a virtual environment's directory may be the user's project."""
+"""The directories to copy from a virtual environment. The rest may be the user's project."""
 _NOT_OF_CONDA = ("envs", "pkgs", "conda-meta", "conda-bld", "etc/conda")
 _ACTIVATION = re.compile(r"(pre|post)?(de)?activate(\..*|_this\.py)?", re.IGNORECASE)
-"""Users export their tokens in these scripts."""
+"""Matches activation scripts, which are not copied because users export tokens in them."""
 _ROW = struct.Struct("qq?Q")
 _NAMESPACE_DEPTH, _MOST_NAMES = 2, 1000
 """Limits on searching a directory without `__init__.py` for modules, as it may be a dataset."""

@@ -17,7 +17,7 @@ from arignote.ssh.console import duration
 _LEVELS = 1, 6
 _SAMPLES, _SAMPLE_BYTES = 64, 1 << 16
 _SHORT_SECONDS, _LONG_SECONDS = 2.0, 300.0
-"""A shorter upload is not worth sampling for compression, and a longer one gets advice."""
+"""Uploads below the first duration are not compressed. Above the second, we suggest using pip."""
 _LEAST_GAIN = 1.05
 
 

@@ -77,7 +77,7 @@ def exact_version(name: str, version: str, metadata: Path) -> str:
 
 
 def editable_modules() -> dict[str, list[str]]:
-    """Return the paths of the modules that editable packages may provide through import hooks."""
+    """Return the locations of the modules that editable installs provide, by module name."""
     names = set()
     for name, (_, metadata) in distributions().items():
         if editable_source(metadata):
@@ -92,7 +92,7 @@ def editable_modules() -> dict[str, list[str]]:
 
 
 def in_working_folder(path: str) -> str:
-    """Return the relative form of `path` if it is copied with the working directory, or ""."""
+    """Return `path` relative to the working directory, or "" if it is not copied along with it."""
     real, root = Path(os.path.realpath(path)), Path.cwd()
     if not real.is_relative_to(root) or is_in_site(str(real)):
         return ""

@@ -78,7 +78,7 @@ class Needs:
     """The direct and transitive shared library dependencies of a set of compiled files.
 
     Args:
-        of_packages: the names of the libraries that packages bundle and load themselves.
+        of_packages: the names of the libraries that are bundled with Python packages.
 
     Attributes:
         beside: the paths of the libraries found through `$ORIGIN`, which also works in a copy.

@@ -1,4 +1,4 @@
-"""Collect the local module paths and environment variable names that remote workers check.
+"""Collect the local module paths and environment variable names to send to remote workers.
 
 `worker/program.py` uses this information inside each remote worker.
 """
@@ -69,12 +69,19 @@ class MissingVariables:
 
 @cache
 def setup() -> dict[str, Any]:
-    """Return the working directory's modules and the names of unforwarded environment variables."""
+    """Return the settings for remote workers' imports and environment variable checks.
+
+    These are the modules in the working directory, and the names of the environment variables that
+    are not forwarded.
+    """
     return {"modules": working_modules(), "variables": unforwarded_variables(dict(os.environ))}
 
 
 def unforwarded_variables(environment: dict[str, str]) -> list[str]:
-    """Return the unforwarded environment variables to warn about if a remote worker reads them."""
+    """Return the names of environment variables that are set locally but not forwarded.
+
+    We warn if a remote worker reads one of them. Secrets and host-specific variables are omitted.
+    """
     known = {*for_other_hosts(environment, ()), *secrets_left(environment, ())}
     return [
         name

@@ -116,7 +116,7 @@ class Receiver:
         sys.stdout.flush()
 
     def _missing(self) -> dict[int, int]:
-        """Map the index of each file that must be uploaded to the number of bytes already here."""
+        """Return the files that must be uploaded, as a map from file index to resume offset."""
         present, missing, seen = set(os.listdir(self._store)), {}, set()  # noqa: PTH208
         for number, (_, stamp, size, mtime_ns, _) in self._files.items():
             if stamp in seen:
@@ -137,7 +137,7 @@ class Receiver:
         return sum(self._files[number][2] - have for number, have in missing.items())
 
     def _copies(self) -> list[tuple[float, Path]]:
-        """Return (idle seconds, path) for the other cached environments, least idle first."""
+        """Return (idle seconds, path) for each other cached environment, sorted by idle time."""
         found = []
         for path in self._cache.iterdir():
             if re.fullmatch("[0-9a-f]{16}", path.name) and path != self._copy:
@@ -323,7 +323,7 @@ def main() -> None:
         Receiver(Path(cache), order, tell).run()
         tell("done")
     except EOFError:
-        pass  # The next delivery goes on with what has arrived.
+        pass  # The next upload resumes from the data that has arrived.
     except RefusedError as error:
         tell(*error.args)
     except OSError as error:

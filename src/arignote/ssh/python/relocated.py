@@ -22,7 +22,7 @@ def hold() -> None:
 
 
 def pointed_at_copy(offered: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment variables with `PATH` and similar pointing into the copied Python."""
+    """Rewrite `PATH` and similar environment variables to point into the copied Python."""
     variables = dict(offered)
     if not _FOUND:
         return variables

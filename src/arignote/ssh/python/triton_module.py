@@ -46,7 +46,7 @@ class Module(NamedTuple):
 
 
 def key_of(search_path: Sequence[str]) -> str:
-    """Return the key that two hosts must share to use the same Triton C module.
+    """Return a compatibility key for Triton's C module. Hosts with equal keys can share a build.
 
     The key is empty if Triton is not installed, or is too old to work with a single module.
     """
@@ -115,7 +115,7 @@ def use(key: str, data: bytes = b"") -> bool:
     other = c_compiler.find(os.environ) or ""
     words = [sys.executable, "-SI", prebuilt_cc.__file__, str(folder), other]
     script = os.fsencode(f'#!/bin/sh\nexec {shlex.join(words)} "$@"\n')
-    # Runs with other Pythons may share the cache.
+    # Name the wrapper after its hash, since runs with other interpreters may share the cache.
     program = folder / hashlib.sha256(script).hexdigest()[:16] / c_compiler.PREBUILT
     with suppress(OSError):
         if data:

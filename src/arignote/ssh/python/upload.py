@@ -163,7 +163,8 @@ class Upload:
         ]
         machine = compatibility.Machine(*answers)
         is_strict = self._settings.check_hosts
-        # Only a few files may need that glibc, and a container may make up for an old driver.
+        # The user can disable these checks: the script may not load the files that need a newer
+        # glibc, and a container may provide compatibility libraries for an old driver.
         glibc = self._bundle.glibc if is_strict else ((), "")
         may_use_gpus = is_strict and self._settings.devices != ["cpu"]
         if obstacle := machine.why_unfit(glibc, may_use_gpus=may_use_gpus):
@@ -174,7 +175,8 @@ class Upload:
         )
         if machine.has_gpu and not (machine.compiler or brings_one):
             self.lacks_compiler = not triton_module.will_fit(machine.libc)
-        # With a starter, the host may have most files, and only the receiver can tell.
+        # If the host has the minimal interpreter, it may also have most other files, so the
+        # receiver checks the disk space instead.
         files = *self._bundle.files.values(), *self._bundle.starter.values()
         if not has_starter and (size := sum(file[0] for _, file in files)) > machine.free_bytes:
             raise compatibility.too_full(self._name, machine.free_bytes, size)
@@ -237,7 +239,7 @@ class Upload:
         try:
             self._connection.write(data, _WORK_SECONDS)
         except BrokenPipeError:
-            # If the receiver has given up, its last answer says why.
+            # If the receiver has failed, its last reply contains the error.
             self._answer()
             raise LostHostError(self._connection.why_closed) from None
 

@@ -1,6 +1,6 @@
 """A small typed RPC library for calling the methods of an object in another process.
 
-An *interface* is a `Protocol`. They are all defined in `ssh/protocol/` and `worker/protocol.py`.
+An *interface* is a `Protocol`. The interfaces are in `ssh/protocol/` and `worker/protocol.py`.
 
     values.py      serializes arguments and results, and decodes them by their annotations
     interfaces.py  makes a stub for the caller, and a server for the object

@@ -46,7 +46,7 @@ class Calls:
     """One endpoint of an RPC connection, which both sends requests and handles incoming ones.
 
     Args:
-        send: sends a frame to the other end.
+        send: a function that sends a frame to the other end.
         peer: the name of the other end.
 
     Attributes:
@@ -73,6 +73,7 @@ class Calls:
     ) -> Any:
         """Send a request and return its result, or raise an OSError subclass if it fails."""
         number = next(self._numbers)
+        # Register before checking `why_closed`, so that a concurrent `close` wakes this call.
         self._waiting[number] = queue.SimpleQueue()
         try:
             if self.why_closed:

@@ -79,7 +79,7 @@ def _requests(interface: Any, prefix: str) -> Iterator[Request]:
 
 @cache
 def requests_of(interface: Any) -> dict[str, Request]:
-    """Return all RPC methods of an interface and its nested interfaces, keyed by dotted name."""
+    """Return the RPC methods of an interface, including nested interfaces, by dotted name."""
     return {request.name: request for request in _requests(interface, interface.__name__)}
 
 
@@ -122,5 +122,8 @@ class Server(Generic[T]):
 
 
 def text_of(error: OSError) -> str:
-    """Return an OSError's message to send to another process, which adds its own errno prefix."""
+    """Return an OSError's message for an RPC response.
+
+    The errno prefix is omitted where possible, because the receiving process adds it again.
+    """
     return error.strerror if error.strerror and error.filename is None else str(error)

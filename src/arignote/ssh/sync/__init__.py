@@ -5,10 +5,10 @@
 
 Both ends run a `service.py` on an `endpoint.py`. Every change goes through the same sync cycle:
 
-    scan      scanner.py finds what differs, by inotify; endpoint.py records the closed files
-    decide    reconcile.py has the invariant and the rules; broker.py applies them in one order
-    stage     flow.py transfers the bytes that contents.py reads to a staging directory
-    rename    transition.py puts whole files into place, unless the path has changed meanwhile
+    scan      scanner.py detects changes with inotify; endpoint.py records the closed files
+    decide    reconcile.py defines how conflicts are resolved; broker.py orders the changes
+    stage     contents.py reads the data; flow.py transfers it to a staging directory
+    rename    transition.py moves complete files into place, unless the path has changed since
 
 The working directory and each copied outside directory have a separate cycle (`session_set.py`,
 `router.py`). In an outside directory, only the user's paths are synced (`worker/scope.py`).

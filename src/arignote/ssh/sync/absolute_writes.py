@@ -29,7 +29,7 @@ from arignote.ssh.disk.writers import is_being_written
 
 
 class AbsoluteWrites:
-    """Handles writes on this host that use another host's path (an alias) for `root`."""
+    """Handles native code that writes to the working directory via another host's path for it."""
 
     def __init__(self, root: Path, staging: Staging) -> None:
         self._root, self._staging, self._begun_ns = root, staging, file_time_ns()
@@ -42,11 +42,11 @@ class AbsoluteWrites:
         self._lock = threading.Lock()
 
     def add(self, aliases: Mapping[str, int]) -> None:
-        """Register other hosts' paths to the working directory, each with its inode there."""
+        """Register the working directory's paths on the other hosts, given as {path: inode}."""
         for alias, inode in aliases.items():
             with suppress(OSError):
                 if Path(alias).stat().st_ino == inode:
-                    continue  # This host mounts that very directory, which has its own service.
+                    continue  # This host mounts that directory, which is synced separately.
             self._aliases.append(Path(alias))
 
     def note(self, alias: str, folder: str) -> None:

@@ -60,9 +60,9 @@ class Broker:
         refused: the content ids of the losers that the local directory has not accepted.
         paths: the latest path of each content id.
         lazy_bytes: for each directory, the size of the checkpoints that the run has saved in it.
-        excluded_on_mirrors: the disk and path of each excluded file or directory that a mirror
-            has, because a worker there has written it or needs it for writing.
-        waiters: how many requests of workers are waiting for files.
+        excluded_on_mirrors: the (disk, path) pairs that `.arignoteignore` excludes but that exist
+            on a mirror, because a worker there wrote them or needs to write into them.
+        waiters: the number of worker requests that are waiting for files.
     """
 
     def __init__(
@@ -178,7 +178,7 @@ class Broker:
             self.changed.notify_all()
 
     def give_up(self, path: str) -> None:
-        """Stop syncing a version that cannot be written locally, and schedule it for backup."""
+        """Stop syncing a file that cannot be written locally, and schedule it for backup."""
         self.lose(self.heads.pop(path))
         for tasks in self.tasks:
             tasks.pop(path, None)
@@ -191,7 +191,7 @@ class Broker:
                 self._notices.lost_edit(version)
 
     def kept(self) -> list[str]:
-        """Return the content ids that must not be deleted because only one copy may exist."""
+        """Return the IDs of file versions that must be kept because they may have only one copy."""
         under_way = (self.heads[path] for path in self.tasks[HOME])
         return [version.content_id for version in (*self.losers.values(), *under_way)]
 
@@ -271,7 +271,7 @@ class Broker:
         for path in filter(tasks.__contains__, list(tasks if has_folder else fresh)):
             head, task = self.heads[path], tasks[path]
             if disk != HOME and self.home.excludes(path):
-                continue  # This version is not on its way to that disk.
+                continue  # Excluded files are never sent to that disk.
             if (move := self._move_after(head)) and fresh.get(move.source) == (disk, move):
                 if move.target and path not in self.tasks[HOME]:
                     # The local host has the data, so both paths can be sent in one batch.
@@ -280,7 +280,7 @@ class Broker:
                 self.set_head(Change(path, disk=disk), [disk])
 
     def _move_after(self, version: Change) -> Move | None:
-        """Return the later rename or deletion by another host that applies to `version`, if any."""
+        """Return another host's rename or deletion of a file, if it happened after `version`."""
         for source in (version.path, *ancestors(version.path)) if version.entry else ():
             if source in self._moves:
                 disk, move = self._moves[source]

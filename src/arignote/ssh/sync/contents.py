@@ -29,7 +29,7 @@ class _StaleError(OSError):
 
 
 class Contents:
-    """Thread-safe access to file data. A read returns bytes of exactly one version, or fails.
+    """Provides thread-safe reads of file data. A read never mixes two versions of a file.
 
     Attributes:
         displaced: the backup location and version of each replaced file, by content id.
@@ -84,7 +84,7 @@ class Contents:
         return ""
 
     def offer(self, versions: Sequence[Change]) -> list[Offer]:
-        """Report for each file version whether this host has it or has an older file to reuse."""
+        """Return, for each offered file version, how much of it this host already has."""
         endpoint, answers = self._endpoint, []
         with endpoint.lock:
             endpoint.refresh()
@@ -142,7 +142,7 @@ class Contents:
                     os.close(pin[0])
 
     def preserve(self, content_id: str, *, copies: bool) -> None:
-        """Keep a file version readable until `release`, because a worker is about to replace it.
+        """Keep a file's old version readable while a worker replaces it, until `release`.
 
         Args:
             copies: whether to make a copy, because the worker overwrites the file in place.

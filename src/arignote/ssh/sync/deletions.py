@@ -44,14 +44,20 @@ class Deletions:
         self.is_over = False
 
     def announce(self, path: str) -> None:
-        """Record that a worker will delete or rename a path (its contents, if it ends in `/`)."""
+        """Record that a worker is about to delete or rename `path`.
+
+        A trailing slash refers to the contents of a directory.
+        """
         self._arrived.discard(path)
         if path.endswith("/"):
             self._arrived = {file for file in self._arrived if not file.startswith(path)}
         self._renew(path)
 
     def note_arrival(self, path: str) -> None:
-        """Exempt a file that just arrived from another host from earlier deletion announcements."""
+        """Record that a file has arrived from another host.
+
+        Earlier announcements of a deletion do not apply to this new file.
+        """
         if self.announcements_for(path):
             self._arrived.add(path)
 

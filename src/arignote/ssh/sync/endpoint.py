@@ -120,14 +120,14 @@ class Endpoint:
         return ignore.is_active() and ignore.excludes(self.root / path)
 
     def discover(self, path: str) -> None:
-        """Start tracking `path` and watching its directory if `.arignoteignore` excludes it."""
+        """Start tracking a path that the initial scan skipped because of `.arignoteignore`."""
         if not self.excludes(path):
             return
         with self.lock:
             unknown = (folder for folder in ancestors(path) if not self.scanner.get(folder))
             paths = [path, *filter(self.excludes, unknown)]
             for found, entry in self.scanner.discover(paths).items():
-                # An old file is no change. It is treated as if the first scan had found it.
+                # A file from before the run is not a change, so treat it as part of the first scan.
                 is_old = entry.ctime_ns < self.clock.begun_ns or entry.type == Type.FOLDER
                 if is_old and found not in self._versions and self.excludes(found):
                     self.scanner.set(found, entry)
@@ -140,7 +140,7 @@ class Endpoint:
             return True
         if not (scope.has(path) if entry and entry.type != Type.FOLDER else scope.reaches(path)):
             return False
-        # The next start would copy what such a link leads to.
+        # Reject symlinks that leave the scope, because the next run would upload their targets.
         if self._leaves_scope(path, entry) or self.scanner.is_behind_symlink(path):
             return False
         folder = next(filter(self.scanner.get, ancestors(path)), "")
@@ -252,7 +252,7 @@ class Endpoint:
         return version
 
     def _unannounced(self, found: dict[str, Entry | None], moves: list[Move]) -> set[str]:
-        """Return the paths that disappeared without a rename or a deletion by a worker."""
+        """Return the paths that disappeared without being renamed or deleted by a worker."""
         if self.deletions is None:
             return set()
         renamed = set(map(identity, filter(None, found.values())))
@@ -267,7 +267,10 @@ class Endpoint:
         return self.deletions.settle([p for p in found if not (found[p] or is_renamed(p))])
 
     def _new_folders(self, found: dict[str, Entry | None]) -> dict[str, float]:
-        """Return each new directory's ctime, since a rename does not update its files' ctimes."""
+        """Return the ctime of each new directory, which shows when it was moved into place.
+
+        Renaming a directory does not update the ctimes of its files.
+        """
         placed = {}
         for folder in {folder for path in found if found[path] for folder in ancestors(path)}:
             old, new = self.scanner.get(folder), entry_at(self.root, folder)
@@ -376,7 +379,7 @@ class Endpoint:
         )
 
     def _add_other_names(self, found: dict[str, Entry | None]) -> None:
-        """Add the other hard links of files that were modified in place to `found`."""
+        """For each file in `found` that was modified in place, add its other hard links."""
         for path, entry in list(found.items()):
             with suppress(OSError):
                 if entry and entry.type == Type.FILE and (self.root / path).lstat().st_nlink > 1:
@@ -386,7 +389,7 @@ class Endpoint:
                         found |= self.scanner.differences(self.scanner.names_of(entry.inode), ())
 
     def _adopt_writes(self, found: dict[str, Entry | None]) -> None:
-        """Replace each placeholder symlink that native code wrote through with the written file."""
+        """Replace placeholder symlinks with real files if native code has written through them."""
         names = []
         # Someone who is clearing the cache may have deleted this directory already.
         with suppress(FileNotFoundError):
@@ -394,7 +397,7 @@ class Endpoint:
         if not names:
             return
         written = {f"{self.targets}/{name}" for name in names}
-        # The script may have renamed the link since.
+        # Also check `found`, because the script may have renamed the placeholder since.
         for path, entry in ({path: self.scanner.get(path) for path in self.lazy} | found).items():
             if entry is not None and entry.target in written:
                 move(Path(entry.target), self.root / path)

@@ -29,8 +29,9 @@ _MOST_NAMES = 20_000
 def look_up(broker: Broker, disk: int, path: str, access: Access) -> list[str]:
     """Return the excluded paths that a remote worker would have found on the local host.
 
-    If there are none, the remote host gets the excluded directories on the way to `path`, without
-    their files. Often only rank 0 creates an output directory, and then all ranks write into it.
+    If there are none, the excluded directories that lead to `path` are created on the remote host,
+    without their files. Often only rank 0 creates an output directory, and then all ranks write
+    into it.
     """
     root, folders = broker.home.root, [path, *ancestors(path)]
     if not ignore.is_active() or (path and not is_plain(path)):

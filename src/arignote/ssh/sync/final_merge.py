@@ -90,7 +90,7 @@ class FinalMerge:
         self.late: list[Change] = []
         self._kept: dict[_Reason, set[str]] = defaultdict(set)
         self._of_user: set[str] = set()
-        """The paths for which a version that no worker wrote has been backed up."""
+        """The paths whose backup may hold the user's data, because no worker wrote it."""
         self._lacking: dict[Change, Problem] = {}
         self._unheard: set[int] = set()
 
@@ -124,7 +124,7 @@ class FinalMerge:
                 )
 
     def run(self, *, has_succeeded: bool) -> set[str]:
-        """Fetch the remaining files, and return the hosts that have nothing left to retrieve."""
+        """Fetch the remaining files, and return the hosts whose files have all been copied back."""
         broker, session = self._broker, self._session
         with broker.changed:
             broker.home.refresh()
@@ -278,7 +278,10 @@ class FinalMerge:
         return False
 
     def _note_lagging(self, versions: Sequence[Change]) -> None:
-        """Record checkpoint shards whose newest version never arrived, for the next run."""
+        """Record the checkpoint shards whose newest version never arrived.
+
+        The next run checks this record, so that it does not resume from mismatched shards.
+        """
         broker, names = self._broker, self._session.names
         lagging = {v.path: (names[v.disk], int(1e9 * v.time)) for v in versions if v.is_file}
         # A lost host may have saved shards that it never reported, so infer them from our shards.
@@ -325,7 +328,7 @@ class FinalMerge:
             )
 
     def _is_harmless(self, path: str) -> bool:
-        """Return whether a write conflict needs no warning because either version will do."""
+        """Return whether a write conflict is harmless, because either version is acceptable."""
         head = self._broker.heads.get(path)
         is_of_workers = head is not None and head.by_worker and path not in self._of_user
         is_usual = is_of_workers and _OF_EACH_WORKER.fullmatch(path) is not None

@@ -72,7 +72,7 @@ class Flow:
             except OSError as error:
                 self._finish(batch, dict.fromkeys(batch, text_of(error)))
             if self._to != HOME:
-                # A file that changes in every step must not keep a core and the link busy.
+                # A file that changes in every step must not saturate a core and the network.
                 pause = min(4 * (time.monotonic() - begun), _MOST_PAUSE_SECONDS)
                 with broker.changed:
                     broker.changed.wait_for(lambda: broker.waiters or broker.why_closed, pause)
@@ -102,7 +102,7 @@ class Flow:
         return problems | failed
 
     def is_equal(self, new: str, old: str, size: int) -> bool:
-        """Return whether the first `size` bytes match between a source file and a target file."""
+        """Return whether the first `size` bytes of a source file and a target file are equal."""
         # Hash a short prefix first, because most files that differ do so near the start.
         for length in sorted({min(size, _EARLY_BYTES), size}):
             with ThreadPoolExecutor(1) as pool:
@@ -207,7 +207,7 @@ class Flow:
         return [head for head in changes if head.path not in problems]
 
     def _as_at_home(self, head: Change) -> Change:
-        """Adapt a change for a remote host, giving it the local file's metadata."""
+        """Prepare a change for sending to a remote host, using the local file's metadata."""
         home = self._broker.home
         if head.entry and self._is_excluded(head):
             # Send a deletion: this version is excluded, and workers must not read the previous one.

@@ -55,7 +55,7 @@ class _Budget:
 
 
 class ForWorkers(FolderRequests):
-    """Handles workers' requests for one synced directory, using one thread per worker thread.
+    """Handles the workers' requests for one synced directory. Requests may arrive concurrently.
 
     Args:
         ranks: the workers that use this copy of the directory.
@@ -84,11 +84,11 @@ class ForWorkers(FolderRequests):
         self._budgets: dict[tuple[Access, str], _Budget] = defaultdict(_Budget)
 
     def enter_barrier(self, members: list[int], rank: int, mapped: list[str]) -> bool:
-        """Report file changes before a barrier. Return whether the ranks need files synced."""
+        """Report file changes before a barrier, and return whether `leave_barrier` must follow."""
         if self._ranks.issuperset(members):
             return False
         if rank not in self._ranks:
-            return True  # Its host only shares another directory with this one.
+            return True  # The rank uses this service only for another directory.
         service, endpoint = self._service, self._endpoint
         # Reaching a barrier shows that these files were not left incomplete by a failed worker.
         endpoint.watch.incomplete.clear()
@@ -111,7 +111,7 @@ class ForWorkers(FolderRequests):
         return seconds
 
     def leave_too(self) -> None:
-        """Record the end of a barrier whose waiting was done by another directory's service."""
+        """Record that a barrier has ended. Another directory's service has done the waiting."""
         if self._endpoint.watch.why_unwatched:
             self._launcher.try_barrier(self._endpoint.watch.why_unwatched)
         self._endpoint.finished_barriers = self._endpoint.barriers
@@ -194,7 +194,7 @@ class ForWorkers(FolderRequests):
             self._service.transition.in_use |= dict.fromkeys(ancestors(path), until)
 
     def before_removal(self, path: str, target: str | None, or_below: bool) -> bool:
-        """Wait for in-transit files that a worker's deletion or rename must also apply to.
+        """Prepare for a worker's deletion or rename by waiting for affected files in transit.
 
         Returns whether the worker must call `after_move`.
 
@@ -266,7 +266,7 @@ class ForWorkers(FolderRequests):
             self._claimed.update(self._launcher.claim(path, claim))
 
     def _is_users_sibling(self, path: str) -> bool:
-        """Return whether `path` only shares a prefix with a path argument and is not run output."""
+        """Return whether `path` is next to a path argument and does not belong to this run."""
         entry = entry_at(self._endpoint.root, path)
         is_old = (
             entry is None

@@ -1,4 +1,4 @@
-"""Retrieve the files that interrupted runs left on remote hosts, using the runs' saved records."""
+"""Retrieve the files that interrupted runs left on remote hosts."""
 
 from __future__ import annotations
 

@@ -22,10 +22,10 @@ _OTHER_VERSION = (
 
 
 class WorkerSocket:
-    """Listens for workers on an abstract Unix socket, which leaves no file behind if killed.
+    """Listens for workers' requests on an abstract Unix socket, which needs no socket file.
 
     Attributes:
-        server: answers the requests.
+        server: the RPC server that handles the requests.
     """
 
     def __init__(self, server: Server[Workers]) -> None:
@@ -37,7 +37,7 @@ class WorkerSocket:
         threading.Thread(target=self._accept, daemon=True).start()
 
     def close(self) -> None:
-        """Accept no more workers."""
+        """Stop accepting connections from workers."""
         with suppress(OSError), self._listener:
             self._listener.shutdown(socket.SHUT_RDWR)
 
@@ -58,7 +58,7 @@ class WorkerSocket:
 
     def _serve(self, connection: socket.socket) -> None:
         with suppress(OSError), connection, connection.makefile("rb") as requests:
-            # A worker that is killed may leave a part of a line.
+            # Skip an incomplete last line, which a killed worker may leave.
             for line in filter(lambda line: line.endswith(b"\n"), requests):
                 fields, data = parse(line)
                 if len(fields) == 2:

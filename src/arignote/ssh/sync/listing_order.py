@@ -19,7 +19,7 @@ def in_order(names: Sequence[str], order: Sequence[str]) -> list[str]:
 
 
 class Orders:
-    """Caches the local listing order of directories that have changed or are not copied.
+    """Caches the order in which the local host lists each directory, for remote workers to use.
 
     A file's position may change when it arrives. A cached order is therefore kept until a worker
     lists a new name, so that all workers that list the same names get the same order.
@@ -30,7 +30,7 @@ class Orders:
         self._lock = threading.Lock()
 
     def of(self, folder: Path, names: Sequence[str]) -> list[str]:
-        """Return `names` in the directory's local listing order, without revealing other names."""
+        """Sort `names` in the order in which the local host lists the directory `folder`."""
         common = [name for name in names if not (name in CACHES or is_secret(name))]
         with self._lock:
             if not set(self._known.get(folder, ())).issuperset(common):

@@ -47,7 +47,10 @@ class Logs:
                 self._broker.changed.notify_all()
 
     def _must_wait(self, path: str) -> bool:
-        """Return whether a local writer is in the middle of a line or would overwrite new lines."""
+        """Return whether appending to a log must wait because a local process is writing it.
+
+        That process may be in the middle of a line, or may overwrite whatever we append.
+        """
         if not self._home.is_open(path):
             self._writers.pop(path, None)
             return False

@@ -18,7 +18,10 @@ TOO_MUCH = "new files written by other programs exceed the launch.copy_gb limit"
 
 
 def is_non_worker_file(head: Change) -> bool:
-    """Return whether a file to sync was written locally during the run by an unknown program."""
+    """Return whether a file was written locally during the run, but not by a known worker.
+
+    Large checkpoints, private files and snapshots of open files do not count.
+    """
     is_new = head.disk == HOME and head.is_file and not head.content_id.startswith(START)
     return is_new and not (head.by_worker or head.is_lazy or head.is_private or head.is_snapshot)
 

@@ -8,8 +8,9 @@ Any other version that does not remain the head is a *loser*. Its data is kept u
 and is then backed up to `.arignote/aside`. A loser is dropped earlier only if its host rewrites the
 path or the path is deleted, since a shared file system would then have neither version.
 
-Among concurrent writes, the user's wins, followed by the lowest rank's. Otherwise the later write
-wins. Clocks can thus decide between two versions, but a wrong clock never destroys one.
+Of two concurrent writes, the user beats the workers, and a lower rank beats a higher rank. In all
+other cases, the later write wins. Clocks can thus decide between two versions, but a wrong clock
+never destroys one.
 """
 
 from __future__ import annotations
@@ -37,7 +38,10 @@ class Outcome(Enum):
 
 
 def decide(head: Change, change: Change, ranks: Sequence[int]) -> Outcome:
-    """Resolve `change` against the current version `head`. `ranks` has each disk's lowest rank."""
+    """Decide whether a `change` replaces the current version (`head`) of a file.
+
+    `ranks` has the lowest rank on each disk, which breaks ties between concurrent writes.
+    """
     if head.entry is None:
         # Nothing can be lost. `precedes` decides whether a deletion came after this write.
         return Outcome.FOLLOWS
@@ -62,7 +66,7 @@ def decide(head: Change, change: Change, ranks: Sequence[int]) -> Outcome:
 
 
 def decide_excluded(head: Change, change: Change, ranks: Sequence[int]) -> Outcome:
-    """Like `decide`, for a remote change to a path that `.arignoteignore` excludes.
+    """Resolve a remote host's change to a path that `.arignoteignore` excludes; see `decide`.
 
     The remote host never had the current version, but a complete new file still replaces it, as on
     a shared file system. Otherwise a checkpoint would mix old shards with new ones.

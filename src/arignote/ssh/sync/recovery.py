@@ -76,7 +76,10 @@ def recover_all(
 def _submit(
     session: Session, merge: FinalMerge, disk: int, leftovers: list[tuple[Change, Leftover]]
 ) -> list[str]:
-    """Schedule each leftover file to be restored if safe, or else backed up. Return the paths."""
+    """Schedule leftover files to be restored, and return their paths.
+
+    A file that cannot safely replace its local version is backed up instead.
+    """
     broker, changes, paths = session.broker, [], []
     for change, (_, state, bases, folder) in leftovers:
         version = broker.checked(disk, change)
@@ -86,7 +89,7 @@ def _submit(
         # The user may since have edited the file, or deleted its directory to start over.
         is_unchanged = any(is_same(now.entry or ABSENT, base) for base in bases)
         if broker.home.excludes(version.path):
-            # The mirror never had the local file, so only its time shows whether it is older.
+            # The mirror never had the local file, so compare timestamps to see which is older.
             is_older = now.entry is not None and now.entry.ctime_ns < 1e9 * version.time
             is_unchanged |= is_older and not is_log(version.path)
             broker.home.discover(folder)

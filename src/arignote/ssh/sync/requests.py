@@ -81,7 +81,7 @@ class Cycle:
     def is_idle(self) -> bool:
         """Return whether a barrier has nothing to wait for."""
         with self.broker.home.lock:
-            # The user may have changed a file, also if no worker runs here.
+            # The user may have changed a file, even if no worker runs on the local host.
             self.broker.home.refresh([""] if self.scans else [])
             if not any(self.broker.tasks):
                 return not self.logs.waiting
@@ -262,7 +262,7 @@ class Requests(Launcher):
     def _holds(self, owner: int, path: str) -> bool:
         with suppress(OSError):
             return self._cycle.disks[owner].is_locked(path)
-        return True  # That host is lost, so the launcher is about to end the workers.
+        return True  # The host is lost, so the launcher is about to stop the workers.
 
     def _deliver(self, version: Change, seen: int) -> Problem:
         cycle, disk, key = self._cycle, self._disk, version.content_id

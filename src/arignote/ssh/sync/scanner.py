@@ -28,7 +28,7 @@ _MOST_LOOKS = 5
 
 
 class Scanner:
-    """Tracks the file metadata of the directory that `watch` monitors, starting from `tree`.
+    """Tracks the metadata of the files in a watched directory, starting from the listing `tree`.
 
     Args:
         scope: the paths to track. Other paths get no entry, so they never reach another host.
@@ -154,10 +154,10 @@ class Scanner:
                 continue
             if is_folder or (old is not None and old.type == Type.FOLDER):
                 waiting += self._children(f"{path}/", exists=is_folder)
-            # A copy may have the size and the time of the file that it overwrites.
+            # Trust a write event even if the size and mtime are unchanged, as after `cp -p`.
             if identity(old) != identity(new) or (written.get(path) and old != new):
                 found[path] = new
-                # A new directory must be known before what is in it.
+                # A new directory must be recorded before its contents.
                 waiting += [parent_of(path)[:-1]] if new and self._lacks_parent(path) else []
         return found
 

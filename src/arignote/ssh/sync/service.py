@@ -92,6 +92,7 @@ class Service(Disk):
         """Report this host's file changes as they happen, until the workers have exited."""
         watch = self.endpoint.watch
         while not self._is_over.is_set():
+            # Clear the event before scanning, so that a change during the scan is not missed.
             watch.has_events.clear()
             begun = time.thread_time()
             # Ignore errors: the next barrier raises them, and losing the launcher ends this
@@ -136,14 +137,14 @@ class Service(Disk):
                 return self.endpoint.is_idle()
 
     def settle_deletions(self) -> None:
-        """Wait until deletions that no worker announced have paused, then report them."""
+        """Wait until files stop disappearing unexpectedly, and then report those deletions."""
         awaited = set(self.endpoint.unsettled)
         while not awaited.isdisjoint(self.endpoint.unsettled):
             time.sleep(_SETTLING_SECONDS)
             self.publish()
 
     def look(self, path: str, reads: bool) -> bool:
-        """Report pending changes because a worker needs `path`. Return whether it exists here.
+        """Report this host's pending file changes, and return whether `path` exists here.
 
         Args:
             reads: whether the worker opens the file. If so, a log or a file that stayed open across
@@ -169,7 +170,7 @@ class Service(Disk):
         return [path for path in filled if ends_with_line(endpoint.root / path)]
 
     def close(self) -> None:
-        """Record the final changes in the journal, if any, and discard incomplete transfers."""
+        """Stop syncing, record the last changes in the journal, and discard partial transfers."""
         self._is_over.set()
         if self.endpoint.lock.acquire(timeout=_CLOSE_SECONDS):
             with suppress(OSError):
@@ -198,7 +199,7 @@ class Service(Disk):
         with self.endpoint.lock:
             for version, theirs in arrivals:
                 self.contents.release(version.path)
-                # Another host's version may have come since.
+                # Another host's version may have replaced this one in the meantime.
                 if self.endpoint.version_at(version.path).disk == self.endpoint.disk:
                     self.endpoint.note_synced(version, theirs)
             self.endpoint.save_journal()

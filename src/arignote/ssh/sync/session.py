@@ -105,7 +105,7 @@ class Session:
         self._start(self._traffic.run)
         # Changes that the user made during the initial upload must arrive before workers start.
         self.service.publish([""] if self.broker.home.watch.why_unwatched else [])
-        # The first barrier reports a file that cannot arrive.
+        # Ignore errors here, because the first barrier reports any file that cannot be sent.
         with suppress(OSError):
             self.drain(range(len(self.disks)))
         self._start(self.service.follow)

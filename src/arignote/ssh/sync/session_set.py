@@ -53,7 +53,7 @@ class SessionSet:
         self._run_state = SharedRunState(self._order, most_gb, has_missed)
         self._sessions = {some.original.key: self._session_for(some) for some in copies}
         self._listed = {path: (Path(path), Scope()) for path in own}
-        """The directories whose order a host may ask for."""
+        """The directories whose listing order a host may request."""
         self._listed |= {key: (s.root, s.original.scope) for key, s in self._sessions.items()}
         workers = {
             key: ForWorkers(
@@ -75,12 +75,14 @@ class SessionSet:
         return [path for session in self._sessions.values() for path in session.notices.missed]
 
     def withheld(self, name: str) -> list[Path]:
-        """Return the paths next to path arguments whose changes never reached the given host."""
+        """Return the changed paths that never reached a host; see `Siblings.withheld`."""
         mirrored = (one for one in self._sessions.values() if name in one.names[1:])
         return [p for one in mirrored for p in one.siblings.withheld(one.names.index(name, 1))]
 
     def serve_workers(self, paths: Mapping[str, str]) -> dict[str, dict[str, Any]]:
-        """Start syncing and return each host's worker setup. The caller detects lost hosts later.
+        """Start syncing files, and return the sync settings for each host's workers.
+
+        A lost host raises no error here, because the caller detects it later.
 
         Args:
             paths: the working directory of each host.
@@ -176,6 +178,6 @@ class SessionSet:
         if original not in self._listed or (folder and not is_plain(folder[:-1])):
             return names
         root, scope = self._listed[original]
-        # The answer must not show which other names exist here.
+        # The response must not reveal which other names exist on the local host.
         ours = [name for name in names if scope.reaches(folder + name)]
         return [*self._orders.of(root / folder, ours), *sorted(set(names).difference(ours))]

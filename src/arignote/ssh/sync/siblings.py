@@ -1,9 +1,9 @@
-"""Sync on demand the files whose names start with a path argument, such as `run.json` for `run`.
+"""Sync files whose names start with a path argument, such as `run.json` for `run`, on demand.
 
 Scripts add suffixes to output paths, but a *sibling* such as `run notes.txt` may be private. So
 the launcher's scanner starts with no siblings, and only adds one in these cases:
 
-    a worker's Python writes to one     it is synced like a path argument from then on (`claim`)
+    a worker writes it from Python      it is synced like a path argument from then on (`claim`)
     another host looks for a path       that host gets a placeholder (`answer`), and may fetch it
     another host has written a path     it is copied back to the local host (`take`)
 
@@ -77,7 +77,7 @@ class Siblings:
         return self._all.covers(path) and not os.path.lexists(self._root / path)
 
     def answer(self, disk: int, path: str, access: Access) -> set[str]:
-        """Share the paths that a remote worker's lookup needs. Return the newly shared paths."""
+        """Reveal the files that a remote worker is looking for, and return the new paths."""
         if not self._all.reaches(path) or self._known.covers(path):
             return set()
         if (sibling := self._all.sibling_of(path)) and (why := self._why_never_copied(path)):
@@ -108,7 +108,10 @@ class Siblings:
             return found + self._discover(parts)
 
     def take(self, change: Change) -> Change:
-        """Share a file that a remote host wrote unannounced, and return the adjusted change."""
+        """Start tracking a file that a remote host wrote without announcing it.
+
+        Return the change, adjusted so that it replaces a local file that the host could not see.
+        """
         if change.entry and self._is_hidden(change.path):
             is_new = change.path in self.show(change.path)
             old = self._home.version_at(change.path)
@@ -152,7 +155,7 @@ class Siblings:
             self._sent[disk].add(version.path)
 
     def withheld(self, disk: int) -> Iterator[Path]:
-        """Yield the sibling paths whose changes during the run never reached a remote host."""
+        """Yield the paths next to a path argument that changed but were never sent to a host."""
 
         def is_missing(path: str) -> bool:
             with self._broker.changed:
@@ -204,7 +207,7 @@ class Siblings:
                     yield from self._below(folder + name, access)
 
     def _targets(self, path: str) -> Iterator[str]:
-        """Yield `path` as resolved through each of its symlinks, which the worker will follow."""
+        """Yield the paths that `path` leads to through each symlink among its components."""
         for part in filter(self._all.sibling_of, path_and_parents(path)):
             if (entry := entry_at(self._root, part)) and entry.type == Type.SYMLINK:
                 yield os.path.normpath(parent_of(part) + entry.target + path[len(part) :])

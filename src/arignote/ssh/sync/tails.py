@@ -26,7 +26,7 @@ class Tails:
     """Tracks how much of each log file under `root` has been sent to the launcher.
 
     Attributes:
-        unsent: the lines that the launcher has not got yet.
+        unsent: the lines that have not been sent to the launcher yet.
     """
 
     def __init__(self, root: Path) -> None:
@@ -58,7 +58,10 @@ class Tails:
             self._positions[path] = _Position(size, self._before(path, size))
 
     def withdraw(self, path: str, base: str) -> str:
-        """Drop a log's unsent lines. Return the content id that preceded them, or else `base`."""
+        """Discard a log's unsent lines, and return the ID of the version that they extended.
+
+        Return `base` if there are no unsent lines.
+        """
         bases = [lines.version.base for lines in self.unsent if lines.version.path == path]
         self.unsent = [lines for lines in self.unsent if lines.version.path != path]
         return bases[0] if bases else base

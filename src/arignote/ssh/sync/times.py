@@ -22,7 +22,7 @@ from arignote.ssh.disk.listing import (
 from arignote.ssh.disk.writers import leased
 
 _LEAST_SECONDS = 0.05
-"""A smaller difference between two clocks may be an error of our measurement."""
+"""Smaller clock offsets are ignored, because they may be measurement errors."""
 
 
 class Clock:
@@ -57,7 +57,7 @@ class Clock:
 
 @contextmanager
 def keeping_times(root: Path, changes: Sequence[Change]) -> Iterator[None]:
-    """Set directory mtimes to when the changes were made instead of when they arrived."""
+    """Set directory mtimes to the time of the original changes, not the time they arrived."""
     times: dict[str, int] = {}
     for change in changes:
         if (parent := parent_of(change.path)[:-1]) not in times:

@@ -89,7 +89,7 @@ class Transition:
         return problems
 
     def release(self, kept: Collection[str]) -> None:
-        """Delete the backups of replaced files, except those in `kept` or with user data."""
+        """Delete the backups of replaced files, unless they are in `kept` or hold user data."""
         for key, (_, version) in list(self._contents.displaced.items()):
             if key not in kept and not self.is_users(version):
                 self.delete_displaced(key)
@@ -101,7 +101,7 @@ class Transition:
         remove_empty_folders(location.parent)
 
     def spare(self, path: str) -> None:
-        """Back up a file from before the run that a local worker is about to replace or delete."""
+        """Back up a preexisting file before a local worker replaces or deletes it."""
         with self._endpoint.lock:
             self._endpoint.discover(path)
             old = self._endpoint.current(path)
@@ -261,7 +261,7 @@ class Transition:
         if entry and entry.type == Type.FILE:
             entry = _with_properties(new, entry, path)
         if entry and old_entry and entry.type == Type.FILE and entry.inode == old_entry.inode:
-            new.unlink()  # The file here has the same bytes.
+            new.unlink()  # The existing file already has the same contents.
         elif entry or old_entry:
             is_swapped, entry = _swap_checked(new, whole, old_entry, entry)
             if not is_swapped:
@@ -321,7 +321,7 @@ class Transition:
 def _with_properties(file: Path, wanted: Entry, path: str) -> Entry:
     """Set a staged file's permissions and mtime from `wanted`, and return its metadata."""
     if not file.is_symlink():
-        # Some file systems have no modes.
+        # Some file systems do not support permissions.
         with suppress(PermissionError):
             file.chmod(wanted.mode & 0o777)
         # Skip hard links: the other name may be in use, and setting the mtime could hide a write.
@@ -336,7 +336,10 @@ def _with_properties(file: Path, wanted: Entry, path: str) -> Entry:
 def _swap_checked(
     ours: Path, theirs: Path, expected: Entry | None, new: Entry | None
 ) -> tuple[bool, Entry | None]:
-    """Swap two files if `theirs` matches `expected`. Return success and the new metadata."""
+    """Swap two files, and undo the swap if `theirs` was open or differed from `expected`.
+
+    Return whether the swap was kept, and the metadata of the new file.
+    """
     if new and not os.path.lexists(ours):
         raise FileNotFoundError(ours)
     try:
@@ -353,7 +356,8 @@ def _swap_checked(
     is_open = is_being_written(ours)
     taken = entry_at(ours.parent, ours.name)
     if taken and expected and taken.type == expected.type == Type.SYMLINK:
-        # A link's target resolves differently in staging. A placeholder may be written through.
+        # Ignore the symlink's target, which resolves differently in the staging directory. If a
+        # placeholder's target exists, a program has written through the placeholder.
         taken = taken._replace(target=expected.target)
         is_open = is_placeholder(expected.target) and os.path.lexists(expected.target)
     if is_open or (os.path.lexists(ours) and identity(taken) != identity(expected)):

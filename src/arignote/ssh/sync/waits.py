@@ -30,11 +30,11 @@ class Waits:
         self._broker, self._logs, self._notices = broker, logs, notices
 
     def wait(self, disks: Collection[int], matters: Callable[[str], bool]) -> bool:
-        """Wait until `disks` have received all changes so far to the paths that `matters` accepts.
+        """Wait until the given hosts (`disks`) have received all pending file changes.
 
-        Files that are open on either host are skipped, since the writer may be waiting for us. If a
-        host is lost, the wait continues until the launcher ends the workers, so that they do not
-        fail first with a file error.
+        Only the paths that `matters` accepts are awaited. Files that are open on either host are
+        skipped, since the writer may be waiting for us. If a host is lost, the wait continues until
+        the launcher ends the workers, so that they do not fail first with a file error.
 
         Returns:
             Whether there was anything to wait for.

@@ -24,7 +24,7 @@ def install() -> None:
 
 
 def install_barriers() -> None:
-    """Patch torch's barriers. This runs last, so that these patches wrap all of our others."""
+    """Patch torch's barriers. Call this last, so that these patches wrap our other patches."""
     from arignote.ssh.worker import agent_client, joining
 
     joining.install()

@@ -25,7 +25,9 @@ ABOVE = "above"
 
 
 class Agent:
-    """Client for the host's file sync process, usable from any thread or child of a worker.
+    """A worker's client for the process that syncs files on its host.
+
+    Any thread or child process of the worker can use it.
 
     Attributes:
         root: this host's working directory.

@@ -64,7 +64,7 @@ def _around(call: Collective, run: Callable[[], Any]) -> Any:
 
 def _around_start(original: Callable[..., None], *arguments: Any, **options: Any) -> None:
     """Run `init_process_group` as a file barrier, so that earlier jobs' outputs are visible."""
-    # A worker's child may create a group of its own.
+    # Ignore a separate process group that a worker's child process creates.
     if os.getenv("ARIGNOTE_STARTED") != str(os.getpid()):
         original(*arguments, **options)
         return

@@ -32,7 +32,7 @@ _READING = frozenset({"r", "rb", "rt", "br", "tr"})
 _BEFORE_READING = frozenset({"exists", "isfile", "is_file"})
 """These callers of `stat` mean that the script is probably about to read the file."""
 _NOT_FOUND = FileNotFoundError, PermissionError
-"""A path in /root raises PermissionError on a host where we run as another user."""
+"""The errors for a missing file. A path in /root raises PermissionError for other users."""
 _ARRIVAL_NS = 1_000_000
 _MOST_TRIES = 5
 """Reads are retried, since a newer placeholder may replace a file that was just downloaded."""

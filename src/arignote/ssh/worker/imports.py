@@ -1,6 +1,7 @@
-"""Redirect imports to the remote copy of a directory, as after `sys.path.append("/home/me/job")`.
+"""Redirect imports from another host's directory to this host's copy of that directory.
 
-Python's import system calls none of the functions that `file_patches.py` replaces.
+This is needed after a call such as `sys.path.append("/home/me/job")`, because Python's import
+system calls none of the functions that `file_patches.py` replaces.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from arignote.ssh.worker.paths import Paths
 
 def install(paths: Paths) -> None:
     """Add a `sys.path_hooks` entry and patch `SourceFileLoader` to use this host's paths."""
-    # This host's own environment may lie in an old clone of the working directory.
+    # Never redirect this host's Python environment, which may be inside an old project clone.
     own, initialize = (f"{sys.prefix}/lib", f"{sys.base_prefix}/lib"), SourceFileLoader.__init__
 
     def located(path: Any) -> Any:

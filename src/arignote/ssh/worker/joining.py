@@ -23,7 +23,7 @@ def install() -> None:
 
 def _around(original: Callable[..., None], *arguments: Any, **options: Any) -> None:
     rank, _, rest = os.environ.get(MASTER_VARIABLE, "").partition(" ")
-    # A worker's child may create a group of its own, and so may a worker for itself alone.
+    # Ignore groups that a child process creates, and groups that do not include all workers.
     is_worker = rank.isdecimal() and os.environ.get("ARIGNOTE_STARTED") == str(os.getpid())
     if not is_worker or _size_of(*arguments, **options) != rest.partition(" ")[0]:
         original(*arguments, **options)

@@ -80,7 +80,7 @@ class Listings:
         if known is None or known[0] != names:
             shown = [name for name in names if name.partition("-")[0] != _OURS]
             agent = self._paths.agent
-            # Without copies, nobody can tell us the launcher's order, so all hosts sort.
+            # Without a sync service, we cannot get the launcher's order, so all hosts sort.
             order = agent.disk.order(original, folder, shown) if agent.has_copies else sorted(shown)
             if len(self._orders) >= _MOST_CACHED:
                 self._orders.clear()

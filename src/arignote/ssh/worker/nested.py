@@ -1,6 +1,6 @@
-"""Make a torchrun inside the user's command run its program once, as the current worker.
+"""Make a nested torchrun in the user's command start its program once, as the current worker.
 
-The program is a child process, as it would be under torchrun, so the caller goes on afterwards.
+The program is a child process, as it would be under torchrun, so the caller continues afterward.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ _PASSED_ON = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
 def start(
     config: Any, entrypoint: str | Callable[..., Any], arguments: list[Any]
 ) -> dict[int, Any]:
-    """Run a nested launcher's program and return its result by rank, or {} if not a worker.
+    """Run the program of a nested launcher, and return its result as `{rank: result}`.
+
+    Return an empty dict if this process is not a worker.
 
     Raises:
         SystemExit: the program failed. It has already printed its own error.
@@ -54,7 +56,7 @@ def start(
     if code < 0:
         env.mark(f"{wrapper.KILLED}{-code}")
     if code == -signal.SIGINT:
-        # A shell only leaves its script after Ctrl-C if its command has died of that signal.
+        # After Ctrl-C, a shell only aborts its script if the command was killed by SIGINT.
         with suppress(ValueError):
             signal.signal(signal.SIGINT, signal.SIG_DFL)
             signal.raise_signal(signal.SIGINT)
@@ -76,7 +78,7 @@ def _run(words: Sequence[str], environment: dict[str, str]) -> int:
 @contextmanager
 def _passing_signals(child: subprocess.Popen[bytes]) -> Iterator[None]:
     def pass_on(number: int, _: object) -> None:
-        # Ctrl-C goes to the whole process group, so the child has got it already.
+        # Ctrl-C goes to the whole process group, so the child has already received it.
         if number != signal.SIGINT:
             child.send_signal(number)
 

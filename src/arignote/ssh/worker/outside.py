@@ -33,7 +33,10 @@ class Folder:
             )
 
     def path_of(self, whole: str) -> str | None:
-        """Return the relative form of a synced path or its parent, or None for any other path."""
+        """Return `whole` relative to this directory, or None if it is not synced.
+
+        The parent directories of synced paths count as synced.
+        """
         path = whole[len(self.top) :]
         return path if f"{whole}/".startswith(self.top) and self.scope.reaches(path) else None
 
@@ -48,7 +51,7 @@ class Folder:
         return ""
 
     def above(self, whole: str) -> str:
-        """Like `located`, for a missing parent directory that the user cannot create."""
+        """Redirect a parent directory of a synced path if it is missing and cannot be created."""
         # `makedirs` would try to create the home directory of another user.
         return self.top + self._above[whole] if whole in self._above and _is_denied(whole) else ""
 
@@ -88,7 +91,10 @@ class Outside:
         return next(filter(None, (folder.above(whole) for folder in self.folders)), "")
 
     def is_beside(self, own: str) -> bool:
-        """Return whether a path is next to or above a path argument, so it syncs only on demand."""
+        """Return whether a path is synced only on demand.
+
+        This applies to the parents of a path argument, and to names that start with one.
+        """
         if not own.startswith("/"):
             return False
         _, key, path = own.split("/", 2)

@@ -71,14 +71,14 @@ class OutsideUses:
         if not self._has_turn(how, f"{folder.rpartition('/')[0]}/*", 8 * _BURST):
             return
         with suppress(OSError, ValueError):
-            # Links outside the directory differ between hosts, so we keep the program's spelling.
+            # Only resolve symlinks in the working directory, since others differ between hosts.
             if f"{(whole := os.path.abspath(text))}/".startswith(self._folder):
                 whole = self._real(text)
             if not whole or self._is_left_out(whole) or self._is_copied(text):
                 return
             if _is_probing(sys._getframe()):
                 return
-            # The hub's client probes many files in an entry, and downloads those that it needs.
+            # `huggingface_hub` probes many files per repository, so report only the repository.
             whole, is_in_hub = _HUB_ENTRY.subn(r"\1", whole)
             if how == MISSES or not is_in_hub:
                 self._report(how, whole)

@@ -92,7 +92,10 @@ class Paths:
         return ""
 
     def within(self, whole: str) -> str | None:
-        """Convert a resolved path to its form in sync requests, or None if it is not synced."""
+        """Convert an absolute path to the form that sync requests use.
+
+        Return None if the path is not synced.
+        """
         if f"{whole}/".startswith(root := f"{self.agent.root}/"):
             return whole[len(root) :] if self.agent.has_cycle else None
         found = self.outside.find(whole) if self.outside.folders else None
@@ -115,7 +118,10 @@ class Paths:
 
     @contextmanager
     def for_program(self) -> Iterator[None]:
-        """Mark lookups in this context as checks of a subprocess's arguments, not real accesses."""
+        """Mark the file lookups in this context as inspections of a subprocess's arguments.
+
+        Such lookups never request the paths for which `Outside.is_beside` is true.
+        """
         self._thread.is_for_program = True
         try:
             yield
@@ -123,7 +129,7 @@ class Paths:
             self._thread.is_for_program = False
 
     def find_sibling(self, path: Any, dir_fd: int | None) -> None:
-        """Request a missing file whose name starts with a path argument; these sync on demand."""
+        """Ask the other hosts for a missing file if its name starts with a path argument."""
         if self._beside(path, dir_fd) and not _is_there(self.real(path, dir_fd, follows=False)):
             self.catch_up(path, dir_fd, Access.LOOK)
 
@@ -209,7 +215,10 @@ class Paths:
         return bool(self.outside.folders) and self.within(self.real(text)) is not None
 
     def _note_fork(self) -> None:
-        """Report the synced files open for writing, since a forked child may never close them."""
+        """Before a fork, report the synced files that are open for writing.
+
+        The child process inherits these files and may never close them.
+        """
         found = []
         with suppress(OSError):
             for descriptor in map(int, posix.listdir("/proc/self/fd")):
@@ -248,7 +257,10 @@ class Paths:
         return ""
 
     def _note_alias(self, alias: str, folder: str) -> None:
-        """Report a directory accessed via another host's path, as native code may use it next."""
+        """Report that a directory was accessed via another host's path.
+
+        The sync service then makes that path work for native code, which may use it next.
+        """
         if self.agent.has_copies and (alias, folder) not in self._noted:
             self._noted.add((alias, folder))
             self.agent.disk.note_absolute(alias, "" if folder == "." else folder)

@@ -40,7 +40,10 @@ def install() -> None:
 
 
 def _accelerate_config(folder: str, usual: str, found: str) -> str:
-    """Return the user's forwarded Accelerate config, unless the command chose or wrote another."""
+    """Return the path of the Accelerate config that a remote worker should use.
+
+    This is the forwarded local config, unless the command selected or wrote a different one.
+    """
     started_at = os.path.getmtime(f"{folder}/{PROGRAM}")
     is_written = os.path.exists(found) and os.path.getctime(found) > started_at
     is_chosen = os.path.realpath(found) != os.path.realpath(usual)
@@ -52,7 +55,8 @@ class _Finder:
 
     def __init__(self, root: str, modules: Mapping[str, list[str]]) -> None:
         self._root, self._modules = root, modules
-        # If a command has replaced PYTHONPATH, we only start once the script imports torch.
+        # If a command has replaced PYTHONPATH, this hook is only installed by `import torch`. By
+        # then, `sys.path[0]` is the script's directory.
         self._first_path = set(sys.path[1:] if "torch" in sys.modules else sys.path)
 
     def find_spec(

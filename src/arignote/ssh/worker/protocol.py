@@ -45,13 +45,13 @@ class FolderRequests(Protocol):
     """The requests that a worker can send to the sync service of one directory."""
 
     def enter_barrier(self, members: list[int], rank: int, mapped: list[str]) -> bool:
-        """Report file changes before a barrier. Return whether the ranks need files synced."""
+        """Report file changes before a barrier, and return whether `leave_barrier` must follow."""
 
     def leave_barrier(self) -> float:
         """Wait for the other hosts' file changes, then return `backlog_seconds()`."""
 
     def backlog_seconds(self) -> float:
-        """Return how long a worker may have to wait for files."""
+        """Estimate how many seconds a worker may have to wait for a checkpoint download."""
 
     def catch_up(self, path: str, access: Access, insists: bool = False) -> bool:
         """Wait for other hosts' changes to `path`. Return False if the check was skipped."""
@@ -72,7 +72,10 @@ class FolderRequests(Protocol):
         """Extend a local file lock to all hosts. Return False if another host holds the lock."""
 
     def has_raced(self, path: str, or_below: bool) -> bool:
-        """Return whether another host has changed a path since the last barrier."""
+        """Return whether another host has changed `path` since the last barrier.
+
+        Each change is reported only once.
+        """
 
     def fetch(self, path: str, waits: bool, need: Need = Need.ASKED) -> None:
         """Download the on-demand files at or under `path`, or all of them if `path` is empty."""
@@ -86,7 +89,7 @@ class FolderRequests(Protocol):
         """
 
     def note_absolute(self, alias: str, folder: str) -> None:
-        """Report that a worker accesses `folder` via `alias`, another host's working directory."""
+        """Report that a worker accessed `folder` through another host's working directory path."""
 
 
 class Workers(FolderRequests, Protocol):

@@ -53,7 +53,7 @@ class RankEnv(NamedTuple):
     def mention_options(self) -> None:
         """Tell the user that a nested launcher's process, host and port options are ignored."""
         if agent_client.find() is not None:
-            return  # With other hosts, our launcher has said who starts.
+            return  # In a multi-host run, the launcher has already listed the workers.
         count = self.variables["WORLD_SIZE"]
         workers = "worker" if count == "1" else "workers"
         self.say_once(
@@ -68,17 +68,20 @@ def find() -> RankEnv | None:
     if PLACE_VARIABLE not in os.environ or "ARIGNOTE_JOINED" in os.environ:
         return None
     env = RankEnv(*json.loads(os.environ[PLACE_VARIABLE]))
-    # A script may have copied its variables before it created its group.
+    # Check the marker files too: a script may pass its children a copy of `os.environ` from before
+    # it created its process group.
     is_taken = any(map(wrapper.is_alive, wrapper.numbers(env.folder, wrapper.GROUP)))
     return None if is_taken or not os.path.isdir(env.folder) else env
 
 
 @cache
 def take(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> None:
-    """Make this process the worker unless another is, and patch launchers such as torchrun.
+    """Make this process act as the worker, and patch nested launchers such as torchrun.
+
+    This does nothing if another process is already the worker.
 
     Args:
-        start: runs in place of a torchrun launch inside the command.
+        start: a function that runs in place of a torchrun launch inside the command.
     """
     if (env := find()) is None:
         return
@@ -110,7 +113,7 @@ def _undo_launcher(env: RankEnv) -> None:
     """Restore the master address and device variables that a shell or nested launcher changed."""
     ours = env.variables
     if any(os.environ.get(name) != ours[name] for name in ("RANK", "WORLD_SIZE")):
-        return  # The command starts workers of its own.
+        return  # The command starts its own separate workers.
     # Only undo inherited values. A value that this script set itself is intentional.
     with suppress(OSError), open("/proc/self/environ", "rb") as file:
         inherited = os.fsdecode(file.read()).split("\0")
@@ -130,11 +133,11 @@ def _undo_launcher(env: RankEnv) -> None:
 
 
 def enough_gpus(env: RankEnv) -> dict[str, str]:
-    """Return environment variables that give each worker a GPU, if too few GPUs are visible."""
+    """Return overrides for `CUDA_VISIBLE_DEVICES` if the command hides GPUs that workers need."""
     workers, restored = int(env.variables["LOCAL_WORLD_SIZE"] or 1), {}
     for name in wrapper.VISIBLE:
         listed, ours = os.environ.get(name, ""), env.variables[name]
-        # A list that hides all GPUs asks for the CPU.
+        # Keep a value that hides all GPUs, which means that the command wants the CPU.
         if listed not in ("", "-1", ours) and len(listed.split(",")) < workers:
             restored[name] = ours or ",".join(map(str, range(workers)))
             if env.variables["LOCAL_RANK"] == "0":
@@ -147,7 +150,7 @@ def enough_gpus(env: RankEnv) -> dict[str, str]:
 
 
 def _note_processes(env: RankEnv) -> None:
-    """Register this process with the launcher, and record if a signal kills a training child."""
+    """Register this process as running, and record any signal that kills a training subprocess."""
     pid = os.getpid()
     env.mark(f"{wrapper.RUNNING}{pid}")
 
@@ -179,7 +182,7 @@ def _watch_groups(env: RankEnv) -> None:
             env.mark(f"{wrapper.TRAINING}{earlier}")
             if env.is_passed_on:
                 ranks = [int(env.variables[name] or 0) for name in wrapper.PLACE if "RANK" in name]
-                # `accelerate launch` passes this option on as a variable.
+                # `accelerate launch` passes this option as an environment variable.
                 precision = f"--mixed_precision={os.getenv('ACCELERATE_MIXED_PRECISION', 'no')}"
                 report(Command(earlier, ranks, [precision, *sys.orig_argv[1:]]))
 

@@ -21,7 +21,7 @@ class Used(NamedTuple):
 
 
 class Command(NamedTuple):
-    """Reports a training job's arguments. `training` is its zero-based index in the command."""
+    """Reports the arguments of a training job. `training` counts the command's earlier jobs."""
 
     training: int
     ranks: list[int]
@@ -45,7 +45,7 @@ class Joining(NamedTuple):
 
 
 def report(event: Used | Command | Program | Joining) -> None:
-    """Send the launcher an event."""
+    """Send an event to the launcher."""
     if not (folder := os.environ.get("ARIGNOTE_CONTROL")):
         return
     with suppress(OSError):

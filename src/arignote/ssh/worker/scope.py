@@ -1,4 +1,4 @@
-"""Define which paths within a directory are synced, since some are only synced in part."""
+"""Define which paths in a directory are synced, for directories that are only partly copied."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ class Scope:
         self._named, self._stems, self._excluded = dict.fromkeys(named), tuple(stems), set(excluded)
         self.is_whole = "" in self._named and not self._excluded
         self._above: dict[str, dict[str, None]] = {}
-        """For each parent directory of a path in the scope, the child names that lead to one."""
+        """Maps each parent directory of the scope's paths to the child names that lead to them."""
         self._single: set[str] = set()
         for path in self._named:
             self._lead_to(path)
 
     def without_siblings(self) -> Scope:
-        """Return a copy of this scope that does not match by prefix (`a.pt` for `a`)."""
+        """Return a copy of this scope without prefix matching (`a` no longer matches `a.pt`)."""
         return Scope(self._named, (), self._excluded)
 
     def add(self, path: str, *, or_below: bool) -> None:
@@ -72,7 +72,10 @@ class Scope:
         return path in self._above or self.has(path)
 
     def sibling_of(self, path: str) -> str:
-        """Return the part of `path` that adds a suffix to a named path (`a.pt` for `a`), or ""."""
+        """Return the file or directory in `path` whose name starts with a synced path, or "".
+
+        For example, if `a` is synced, the result for `a_logs/x` is `a_logs`.
+        """
         if not path.startswith(self._stems):
             return ""
         parts = list(path_and_parents(path))

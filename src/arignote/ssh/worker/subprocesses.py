@@ -88,7 +88,7 @@ def _wanted(words: Sequence[str], folder: str) -> Iterator[str]:
         for command in _commands_in(words[2].replace("\\\n", "")):
             yield from _wanted(command, folder)
         return
-    # A program such as `timeout` or `env` runs one of its words.
+    # Check every argument, since a program such as `timeout` or `env` runs another command.
     hides = words[0] == "." or any(os.path.basename(word) in _HIDE_WORDS for word in words)
     if hides or any(_is_own_program(word, folder) for word in words):
         yield ""
@@ -121,10 +121,10 @@ def _commands_in(line: str) -> Iterator[list[str]]:
 def _is_own_program(word: str, folder: str) -> bool:
     if word.endswith(_SCRIPTS):
         return True
-    # `shutil.which` would fetch a checkpoint of that name, which is harmless: the word names it.
+    # `shutil.which` may download a checkpoint, which is harmless since the command refers to it.
     if not (found := shutil.which(os.path.join(folder, word) if "/" in word else word)):
         return False
-    # An environment may lie in the working directory.
+    # The Python environment counts as installed, even if it is inside the working directory.
     prefixes = (*_INSTALLED, f"{sys.prefix}/", f"{sys.base_prefix}/")
     is_ours = os.path.basename(found).startswith("arignote-")
     return not (is_ours or paths().real(found).startswith(prefixes))

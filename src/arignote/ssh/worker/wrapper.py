@@ -14,10 +14,10 @@ import signal
 from contextlib import suppress
 
 JOB = "job.json"
-"""This file in the control directory has the arguments of the command, the variables that override
-torchrun, and whether the command may start the training as a child process."""
+"""The file in the control directory with the command's arguments, the environment variables that
+override torchrun's values, and whether the command may start training in a child process."""
 PROCESS = "process-"
-"""A directory with this prefix exists while a worker runs. The pid of its first process follows.
+"""The prefix of a running worker's state directory. The PID of its first process follows.
 
 The worker's processes leave files with the next four prefixes in it.
 """
@@ -30,7 +30,7 @@ TRAINING = "training-"
 KILLED = "killed-"
 """Records the number of the signal that killed the training process."""
 ENDED = "ended_"
-"""A file with this prefix says that a worker has ended, with its rank and code: `ended_1_-9`."""
+"""Marks that a worker has exited. Its rank and exit code follow, as in `ended_1_-9`."""
 LAUNCHED = "launched_"
 """Marks that a nested launcher ran its program as this worker. The rank and a time follow."""
 PLACE = (
@@ -78,12 +78,12 @@ def _become_worker(folder: str, rank: int) -> None:
     with open(f"{folder}/{JOB}", "rb") as file:
         arguments, variables, is_command = json.load(file)
     for descriptor, mode in enumerate((os.O_RDONLY, os.O_WRONLY, os.O_WRONLY)):
-        # After an early Ctrl-D, stdin's pipe has no writer, for which a plain open would wait.
+        # After an early Ctrl-D, stdin's pipe has no writer, so a blocking open would hang.
         flags = mode | os.O_NOCTTY | os.O_NONBLOCK
         stream = os.open(f"{folder}/{stream_file(rank, descriptor)}", flags)
         os.set_blocking(stream, True)
         os.dup2(stream, descriptor)
-    # A shell lets its background jobs ignore Ctrl-C, and their children would inherit that.
+    # A shell's background jobs ignore SIGINT, and the worker must not inherit that setting.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     # Python ignores these two signals at startup, but shell pipelines rely on SIGPIPE.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):

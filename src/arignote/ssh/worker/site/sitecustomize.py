@@ -9,7 +9,7 @@ from importlib.util import module_from_spec
 def _start() -> None:
     here = os.path.dirname(__file__)
     sys.path[:] = [folder for folder in sys.path if folder != here]
-    # We have hidden the user's own file of this name.
+    # This file shadows any other `sitecustomize` module, so run that module too.
     if (spec := PathFinder.find_spec("sitecustomize")) is not None and spec.loader is not None:
         sys.modules["sitecustomize"] = module = module_from_spec(spec)
         try:
@@ -36,7 +36,7 @@ def _install() -> None:
     try:
         from arignote.ssh.worker import install
     except ImportError:
-        # A worker has started the Python of another environment.
+        # The worker's command has started a Python environment that does not have Arignote.
         if "ARIGNOTE_PLACE" in os.environ and os.environ.get("LOCAL_RANK", "0") == "0":
             sys.meta_path.insert(0, _TorchrunWatch())
         return
