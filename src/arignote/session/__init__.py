@@ -1,4 +1,4 @@
-"""The training session: one module that all workers train, under `attach` or a DDP script.
+"""Training sessions, which connect a module to a rule for `attach` or for a DDP script.
 
 A session does not depend on which entry point started it; `entry_point.py` holds the differences.
 Around `optimizer.step()`, it records how the script has changed the weights (`optimizer_steps.py`,

@@ -54,7 +54,7 @@ def undo_keep_alive(session: Any) -> None:
 
 
 class _Remains(Replica):
-    """The flat weights of a garbage-collected model, kept so that the rule can still finish."""
+    """The flat weight vectors of a garbage-collected model, kept so that the rule can finish."""
 
     def __init__(self, replica: ModuleReplica) -> None:
         self.parameters = ()
@@ -87,7 +87,10 @@ class WeakReplica:
 
 
 def _check_length(rule: Rule) -> None:
-    """Warn if training was too short to synchronize. For async rules, all ranks must call this."""
+    """Warn if training ended before the workers had synchronized often enough.
+
+    With an asynchronous rule, all ranks must call this.
+    """
     comm = rule.comm
     if comm.size == 1:
         return
@@ -97,7 +100,7 @@ def _check_length(rule: Rule) -> None:
     # Unlike the session's record, this one includes the steps before a resume.
     run = Record(steps=rule.steps, has_exchanged=rule.steps >= period)
     if rule.options.asynchronous and rule.options.steps_apart > 1:
-        # Such workers make different numbers of steps.
+        # Asynchronous workers may each have run a different number of steps.
         own = [run.steps, run.has_exchanged or bool(rule.recorder.exchanges)]
         total, exchanged = comm.allreduce_scalars(own, "the end of the training loop")
         run = Record(steps=total / comm.size, has_exchanged=exchanged > 0)
@@ -126,8 +129,8 @@ class Attachment:
 
     Attributes:
         owner: a weak reference to the `Session`.
-        comm: a communicator that belongs to this attachment alone, if it has one.
-        hooks: the handles of its hooks on parameters.
+        comm: a communicator that only this attachment uses, or None.
+        hooks: the handles of the hooks that the session registered on parameters.
         on_leave: callbacks that deliver pending messages, before or instead of `on_close`.
         on_close: callbacks that run after the rule has finished, with the communicator of all
             workers. They must not refer to the module.
@@ -147,7 +150,7 @@ class Attachment:
         self.on_close: list[Callable[[Communicator], None]] = []
         self.is_closed = False
         self.needs_all = False
-        """Whether workers beyond the rule's peers must close together with this one."""
+        """Whether closing also involves workers outside the rule's communicator."""
         # Bare tensors have no layer that could keep their session alive.
         is_bare = isinstance(replica.module, nn.ParameterList | nn.ParameterDict)
         self._kept = owner if is_bare and not replica.optimizers else None
@@ -155,7 +158,7 @@ class Attachment:
     @property
     def can_leave_alone(self) -> bool:
         """Whether this worker can exit with `leave_alone` instead of the collective `close`."""
-        # The summary of a run needs all workers. So do the ends of MPI and of the routes for GPUs.
+        # Writing the run summary, finalizing MPI and closing GPU routes all need every worker.
         if self.needs_all or self.events is not None or not self.rule.comm.uses_gloo:
             return False
         return _delivers(self.rule) and not self.rule.exchange.is_on_gpus
@@ -187,7 +190,8 @@ class Attachment:
             self.on_close.pop(0)(workers)
         if self.comm is not None:
             self.comm.close()
-        # The script may keep its replica. The rule's vectors, and those of its route, must go.
+        # The script may keep a reference to its replica, so free the buffers of the rule and its
+        # route explicitly.
         self.replica = None
         self.events = None
         Driver(self.rule).free()

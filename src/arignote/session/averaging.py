@@ -27,7 +27,7 @@ from arignote.session.drift import DriftCheck
 from arignote.session.entry_point import Choices
 from arignote.session.record import of_process
 
-# No measurement set these thresholds. `test_averaging.py` pins the first one.
+# These thresholds are heuristics. `test_averaging.py` tests the first one.
 _SAME_GRADIENTS = 3
 """Warn after this many steps in a row in which all workers computed the same gradient."""
 _PROBED_GRADIENTS = 50
@@ -46,7 +46,7 @@ class Averaging:
     """Averages the gradients and the buffers of one attached module.
 
     Args:
-        drift: None if the workers are not compared.
+        drift: the check for diverging workers, or None if it is disabled.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class Averaging:
         """Average the gradients and buffers across workers. All ranks must call this.
 
         Args:
-            terms: how many weighted losses the pass had.
+            terms: the number of weighted loss terms in the backward pass.
 
         Raises:
             UserError: the workers have drifted apart, or have clipped their own gradients.
@@ -169,7 +169,8 @@ class Averaging:
         """Return a checksum of the unweighted gradients, and whether any was modified in place."""
         found = [p.grad for p in parameters if p.grad is not None]
         dense = [gradient.to_dense().resolve_conj() for gradient in found]
-        # Torch counts the changes in place. Gradients that are equal everywhere need no mean.
+        # PyTorch's version counter reveals in-place changes. The caller tolerates them if the
+        # gradients are equal on all workers, because such gradients need no averaging.
         was_changed = any(
             internals.changes_of(g) and d.count_nonzero() for g, d in zip(found, dense, strict=True)
         )
@@ -181,7 +182,8 @@ class Averaging:
         """Check that gradients match across workers. All ranks must call this if `was_partly_late`.
 
         Raises:
-            UserError: the workers that had a backward pass have changed the mean since.
+            UserError: the workers that ran a backward pass have since modified the averaged
+                gradients.
         """
         self.was_partly_late = False
         own = self.describe_late(self._replica.trained).checksum
@@ -222,7 +224,8 @@ class Averaging:
             after_backward: whether gradients were already computed with each worker's weights.
 
         Raises:
-            UserError: the workers train different parameters, or the rule cannot follow.
+            UserError: the workers train different parameters, or the rule does not support a change
+                of the trained parameters.
         """
         replica = self._replica
         comm = self.comm

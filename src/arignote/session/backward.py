@@ -41,7 +41,7 @@ class Backward(WatchedPasses):
         self.on_begin: Callable[[], None] = lambda: None
         """Called when a backward pass begins."""
         self.on_late_sync: Callable[[], None] = lambda: None
-        """Called when a pass that began within `no_sync` synchronizes after all."""
+        """Called when a backward pass that began in `no_sync` averages its gradients after all."""
         super().__init__(replica, weighted, handles, averages=averaging is not None)
 
     @contextmanager
@@ -80,7 +80,7 @@ class Backward(WatchedPasses):
         batch, share = self.batch_of(loop)
         if averaging is None:
             return Pass(share, False, more_follow, None, lambda: None)
-        # Gradients that mix between the workers in this pass must have one divisor.
+        # If this pass combines gradients across workers, all must use the same loss divisor.
         mixes = not more_follow or (self.weighted.is_used and self._mixes_workers())
         comm = averaging.comm if mixes else None
 
@@ -92,7 +92,7 @@ class Backward(WatchedPasses):
     def only_accumulates(self) -> bool:
         if self.in_no_sync:
             return True
-        # Scripts that were written for DDP set its attribute, instead of calling `no_sync`.
+        # Some DDP scripts set `require_backward_grad_sync` instead of calling `no_sync`.
         return not getattr(self._replica.module, "require_backward_grad_sync", True)
 
     def sync_late(self) -> None:

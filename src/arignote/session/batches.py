@@ -22,7 +22,7 @@ class BatchInfo:
     """The size of this worker's batch in one step, relative to the other workers' batches."""
 
     samples: float = 1.0
-    """The samples in its batch; 0 for a repeated batch."""
+    """The batch size; 0 if the worker ran out of data and only repeats a batch."""
     share: float | None = None
     """`samples` divided by the mean over all workers; None if all have the same number."""
     counts: tuple[int, ...] = field(default=(), compare=False)
@@ -53,19 +53,19 @@ class Loop:
     trains: bool = False
     """Whether a backward pass or an update has followed one of its batches."""
     covered: int = 0
-    """How many batches the last backward pass followed; 0 before the first."""
+    """The number of batches fetched before the last backward pass; 0 before the first pass."""
     lags: bool = False
-    """Whether any backward pass has followed more than one batch."""
+    """Whether the script has ever fetched several batches before one backward pass."""
     is_padded: bool = False
     """Whether a batch had padding targets that the loss ignores."""
     is_uncounted: bool = False
     """Whether the samples of a batch could not be counted."""
     likelihood: tuple[bool, bool] = (True, True)
-    """Whether gradients were enabled when the last batch was taken, and training was likely."""
+    """At the last fetch: whether gradients were enabled, and whether the loop seemed to train."""
     epoch: Epoch | None = None
     """The epoch's uneven batch split; None if `--shares` does not apply to this loop."""
     tell: Callable[[bool], object] | None = None
-    """Set while workers without a batch wait to hear whether this step needs them."""
+    """A callback, set while workers that are out of data wait to learn if they are needed."""
 
     def answer(self, needed: bool) -> None:
         """Tell any waiting workers that have run out of data whether they must repeat a batch."""
@@ -79,12 +79,12 @@ class Loops:
     """Tracks one worker's active loops over sharded data loaders.
 
     Attributes:
-        samples, all_samples: what this worker, and all workers together, have trained on so far.
-            The second is an estimate if the workers take their batches independently.
+        samples, all_samples: the number of samples that this worker, and all workers together, have
+            trained on. `all_samples` is an estimate if the workers fetch batches independently.
         is_in_step: whether the script has trained on a batch since its last `optimizer.step()`.
-        on_phase: called with the phase that has just ended, around the loading of a batch;
-            with None, the time belongs to no step.
-        on_batch: all workers call it with a loop that is about to yield a batch to each of them.
+        on_phase: called before and after loading a batch, with the name of the timing phase that
+            just ended, or with None if the elapsed time belongs to no step.
+        on_batch: called on all workers with a loop that is about to yield a batch on every worker.
         on_epoch_end: called when a loop that has trained ends.
     """
 
@@ -131,12 +131,12 @@ class Loops:
         """Return the loops whose batches the next backward pass most likely belongs to."""
         new = [loop for loop in self._open if loop.unused]
         if self._chosen is not None:
-            # A batch that was taken without gradients does not replace one that is in training.
+            # A batch fetched under `no_grad` does not replace the current training batch.
             new = [loop for loop in new if loop.likelihood[0] or loop is self._chosen]
         best = max((loop.likelihood for loop in new), default=None)
         found = [loop for loop in new if loop.likelihood == best]
         if not found and self._chosen is not None:
-            # No batch is new, so this is a further pass over the last one.
+            # No new batch was fetched, so this is another backward pass over the last batch.
             return [self._chosen]
         return found
 
@@ -178,10 +178,11 @@ class Loops:
         """Record the start of a backward pass or update, and return the loop that it belongs to.
 
         Args:
-            weighs: whether the caller multiplies new gradients by the share of that loop's batch.
+            weighs: whether the caller scales new gradients by the batch's weight
+                (`BatchInfo.share`).
 
         Raises:
-            UserError: no single share is right for these gradients.
+            UserError: the gradients come from batches that need different weights.
         """
         loops = self._candidates()
         self.is_in_step = True
@@ -217,7 +218,7 @@ class Loops:
                     "the gradients cannot be weighted correctly for both. Create the data "
                     "loaders with drop_last=True."
                 )
-        # If the pass before had a single batch, the script has only skipped one.
+        # If the previous backward pass used a single batch, the script merely skipped a batch.
         mixes = any(
             loop.covered != 1 and not weigh_alike(batch.counts, loop.batch.counts)
             for loop in loops

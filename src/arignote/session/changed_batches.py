@@ -21,10 +21,10 @@ class ChangedBatches:
         self.has_single_sample = False
         """Whether a worker's batch has one sample, which `squeeze` turns into a scalar."""
         self.own_samples = 0
-        """This worker's size of the latest unevenly split full batch; 0 before the first."""
+        """This worker's batch size in the latest uneven split; 0 before the first split."""
         self._trained: set[Counts] = set()
         self._skipped: set[Counts] = set()
-        """The sizes of the full batches that the script has taken, and never trained on."""
+        """The per-worker sizes of full batches that the script fetched but never trained on."""
         self._warnings: set[str] = set()
 
     def note_division(self, full: Counts) -> None:
@@ -85,4 +85,4 @@ class ChangedBatches:
 
 
 current: ChangedBatches | None = None
-"""None until a module trains with shares."""
+"""The tracker for this process; None until a module trains with `--shares`."""

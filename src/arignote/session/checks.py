@@ -33,7 +33,7 @@ def check_same_model(module: nn.Module, comm: Communicator, what: str) -> None:
                     f"the workers built different models: worker 0 has {_described(first)}, but "
                     f"worker {rank} has {_described(other)}"
                 )
-    # The layouts agree as far as each goes, so they differ in length.
+    # The shorter layouts are prefixes of the longer ones, so only the lengths differ.
     counts = ", ".join(str(len(layout)) for layout in layouts)
     raise UserError(
         "the workers built different models: their numbers of trainable parameter tensors are "
@@ -63,7 +63,7 @@ def check_optimizers(optimizers: Sequence[torch.optim.Optimizer], rule: Rule, na
 
 
 def refuse_delay(rule: Rule) -> None:
-    """Raise a UserError for `bsp:delay`, since a custom loop would drop the last gradient."""
+    """Raise a UserError for `bsp:delay`, under which a custom loop would lose its last gradient."""
     if isinstance(rule.options, BSPOptions) and rule.options.delay:
         raise UserError(
             "bsp:delay=1 is only supported by `arignote train`, because it applies each gradient "
@@ -108,7 +108,7 @@ def share_random_buffers(module: nn.Module, comm: Communicator) -> None:
     if not differing:
         return
     if _are_seeded_alike(module, comm, what):
-        # The workers were seeded alike, so their buffers differ on purpose.
+        # The workers used the same seed, so their buffers differ on purpose.
         return
     parts = [part for name in differing for part in plain_parts(local[name])]
     broadcast_differing_(parts, comm, what)

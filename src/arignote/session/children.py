@@ -1,10 +1,10 @@
 """Distinguish a worker from its child processes, which inherit its rank from the environment.
 
-A child that joined under that rank would hang, or end the run. So the worker leaves its process
-id in the environment, and a child behaves by what it is:
+A child process that joined the run with that rank would hang or end the run. The worker therefore
+stores its pid in the environment, so that a child can recognize its role:
 
-- a process of `multiprocessing`, such as a loader's, has its worker's rank but cannot communicate,
-- any other program is a run of its own, with one worker.
+- a `multiprocessing` child, such as a DataLoader worker, has the same rank but cannot communicate,
+- any other program is treated as a separate single-worker run.
 """
 
 from __future__ import annotations
@@ -51,8 +51,9 @@ def announce(identity: Identity) -> None:
 def prepare_forks(*, has_launcher: bool) -> None:
     """Make processes forked by `multiprocessing` ignore SIGUSR1 and exit with this worker.
 
-    MPI's launchers send the request to save to all processes of a worker, and torch raises an error
-    if a loader's process ends. They report a dead worker only when its children have ended too.
+    MPI launchers send SIGUSR1, the request to save a checkpoint, to all processes of a worker, and
+    torch raises an error if a DataLoader process dies. These launchers also report a dead worker
+    only after its children have exited.
     """
     worker = os.getpid()
     main = threading.main_thread().ident
@@ -60,11 +61,11 @@ def prepare_forks(*, has_launcher: bool) -> None:
     def in_child(_: object) -> None:
         if signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
             signal.signal(signal.SIGUSR1, signal.SIG_IGN)
-        # The kernel would also end the child with any other thread that has forked it.
+        # The parent-death signal fires when the forking thread exits, so require the main thread.
         if has_launcher and os.getppid() == worker and threading.get_ident() == main:
             die_with_parent(parent=worker)
 
-    # Other children may be meant to go on after the script's end.
+    # Only affect `multiprocessing` children, since others may be meant to outlive the script.
     register_after_fork(prepare_forks, in_child)
 
 
@@ -75,7 +76,7 @@ def _joined_parent() -> Identity | None:
     pid, job, torchrun, *identity = map(int, os.environ[JOINED_VARIABLE].split())
     if pid == os.getpid() or job != checksum(*OF_JOB):
         return None
-    # The workers of a new torchrun may only meet over gloo. In MPI, they have their parent's rank.
+    # Workers of a nested torchrun can form a new gloo group. Under MPI they keep the parent's rank.
     if torchrun != checksum(_TORCHRUN) and size_in_variables() > 1 and not started_by_mpi():
         return None
     return Identity(*identity)
@@ -98,7 +99,7 @@ def is_run_of_its_own() -> bool:
 
 
 def identity_without_joining() -> Identity | None:
-    """Return this process's rank and world size if they are known without joining, or else None."""
+    """Return the rank and world size if they are known before joining the run, or else None."""
     if of_trainer is not None:
         return of_trainer
     parent = _joined_parent()

@@ -1,11 +1,13 @@
 """Detect coupled weight decay that makes one worker erase the weights that another worker learns.
 
-Adam, RMSprop and their relatives add the decay to the gradient, and normalize the sum. So where a
-worker's data gives no gradient, it takes full steps toward 0. That does no harm if no worker has a
-gradient there, or if each has one now and then.
+Adam, RMSprop and similar optimizers add the decay to the gradient and normalize the sum. If a
+worker's data produces no gradient for a weight, the optimizer therefore takes full-size steps
+toward 0. This is harmless if no worker has a gradient for that weight, or if every worker
+occasionally has one.
 
-Each worker therefore follows the same few elements through its first steps. At powers of two, it
-tells worker 0 which of them it *learns*, and which it *erases*. Nobody waits for these messages.
+Each worker tracks the same sample of weights during its first steps. When the step count is a power
+of two, it asynchronously tells worker 0 which of these weights it *learns* (they receive gradients)
+and which it *erases* (the decay alone shrinks them quickly).
 """
 
 from __future__ import annotations
@@ -32,14 +34,14 @@ from arignote.replica.probe import Probe, strided_sample, values_of
 from arignote.replica.views import all_optimized, local, local_parts
 from arignote.rules.trickle.weight_decay import is_decoupled
 
-# These thresholds are reasoned. `test_coupled_decay.py` has the decays that they must tell apart.
+# These thresholds are heuristics. `test_coupled_decay.py` has the cases that they must distinguish.
 _ELEMENTS = 15_000
 """The sample size. At two bits each, a message is under 4 kB, which any MPI sends eagerly."""
 _REPORT_STEPS = (16, 32, 64, 128, 256, 512, 1024)
 _LEARNING_STEPS = 12
 """A worker learns an element if the element had a gradient in at least this many steps.
 
-If two workers draw from the same data, the chance that one of them gets all twelve is 2**-11.
+If two workers draw from the same data, the chance that one gets all twelve gradients is 2**-11.
 """
 _AMPLIFIED = 30
 """An erased element shrinks this many times faster than under AdamW. A momentum of 0.9 gives 10."""
@@ -49,7 +51,7 @@ _LEAST_SHARE = 0.02
 """The fraction of a tensor's learned elements that must be erased; see `test_coupled_decay.py`."""
 _LEAST_ELEMENTS = 4
 _MOST_OPTIMIZERS = 16
-"""This only bounds the memory, if a script keeps changing which parameters it trains."""
+"""Limits the cache size in case a script keeps changing which parameters it trains."""
 
 
 class _Decayed(NamedTuple):
@@ -74,15 +76,15 @@ class DecayCheck:
         self._comm = comm
         self._names = {id(p): name for name, p in replica.module.named_parameters()}
         self._tallies: dict[int, _Tally] = {}
-        """By `_Decayed.key`."""
+        """The statistics of each set of decayed parameters, keyed by `_Decayed.key`."""
         self._decayed: dict[tuple[int, ...], tuple[object, _Decayed | None]] = {}
-        """By the ids of the parameters in each group. The entry keeps those alive."""
+        """A cache keyed by parameter ids. Each entry keeps its parameters alive."""
         self._updating: dict[int, tuple[_Decayed, _Groups]] = {}
-        """By the id of an optimizer that is within its step."""
+        """The decayed parameters and groups of each optimizer that is mid-step, keyed by its id."""
         self._flags: defaultdict[tuple[int, int], NDArray[np.uint8]] = defaultdict(
             lambda: np.zeros((2, _ELEMENTS), np.uint8)
         )
-        """What any worker learns and what any erases, by the key and the number of steps."""
+        """The learned and erased flags, ORed over workers, for each (key, step count)."""
         self._notes = Notes(comm, Topic.DECAY)
         self._has_warned = False
 
@@ -94,7 +96,7 @@ class DecayCheck:
         trained = [[one for one in group["params"] if one.requires_grad] for group in groups]
         ids = (*map(len, trained), *map(id, chain(*trained)))
         if ids not in self._decayed:
-            # The script may never return to its earlier parameters, and may move them away.
+            # Release old views: the script may stop training those parameters or move them.
             for _, earlier in self._decayed.values():
                 if earlier is not None:
                     earlier.probe.drop_views()
@@ -155,7 +157,7 @@ class DecayCheck:
         return warning
 
     def _read(self, bits: bytes | bytearray, key: int, steps: int) -> str:
-        # The note may be a late one for an earlier model.
+        # A late message may refer to an earlier model.
         if self._has_warned or key not in self._tallies:
             return ""
         self._flags[key, steps] |= np.unpackbits(np.frombuffer(bits, np.uint8)).reshape(2, -1)
@@ -177,7 +179,7 @@ class _Tally:
         self._uncounted: tuple[list[Reading], list[list[float]]] | None = None
         elements = self._lengths.sum()
         self._with_gradient = np.zeros(elements, int)
-        """The steps in which an element's gradient has outweighed its decay."""
+        """For each element, the number of steps in which its gradient outweighed its decay."""
         self._lost = np.zeros(elements)
         self._lost_if_decoupled = np.zeros(elements)
         self._largest = np.zeros(elements)
@@ -252,7 +254,7 @@ def _strides_for(sizes: Sequence[int]) -> dict[int, int]:
     strides = {}
     for size in sizes:
         stride = math.ceil(size / (half // len(sizes) + half * size // total))
-        # With a common divisor, the sample could stay in some columns.
+        # If the stride and the size had a common divisor, the sample could miss whole columns.
         while math.gcd(stride, size) > 1:
             stride += 1
         strides[size] = stride

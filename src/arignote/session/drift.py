@@ -3,10 +3,10 @@
 The rule bsp only averages gradients. If a script changes weights, gradients or a learning rate with
 values that only one worker has, the workers drift apart, and each trains a different model.
 
-So the small all-reduce of every step also carries, for a few numbers f, the sums of f and f^2.
-These give the spread of f over the workers. The numbers are the position (step and batch), a sum
-over the optimizer's settings, and a sum over a window of every parameter. The windows move on from
-step to step. Only if a spread is larger than rounding explains do the workers compare everything.
+To detect this, each step's small all-reduce also sums f and f^2 for a few fingerprints f, which
+gives the spread of f across the workers. The fingerprints are the position (step and batch), a sum
+over the optimizer's hyperparameters, and a sum over a sliding window of every parameter. The
+workers run a full comparison only if a spread is larger than rounding errors can explain.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from arignote.exchange.buffer_mean import all_equal
 from arignote.replica.probe import Probe, flat_view
 from arignote.session.entry_point import Advice
 
-# Only the cost behind `_PERIOD` was measured. `test_averaging.py` bounds the windows and the
-# tolerance, and `tests/habits/composed/loops.py` has scripts that drift.
+# These values are heuristics; only the cost that motivates `_PERIOD` was measured. See
+# `test_averaging.py` and the drifting scripts in `tests/habits/composed/loops.py`.
 _WINDOW = 2048
 """Every fingerprint covers parameters up to this size completely."""
 _TURNS = 64
@@ -35,7 +35,7 @@ _PERIOD = 4
 _STALE = 16
 """After this many exchanges without a tracked optimizer step, backward takes a fingerprint."""
 _SMALLEST = 1e-3
-"""Rounding is judged relative to the weights, but not to weights that are smaller than this."""
+"""The minimum weight magnitude that is assumed when computing the rounding tolerance."""
 _SETTINGS_TOLERANCE = 1e-5
 _WHAT = "the comparison of the workers' weights"
 _USUAL_CAUSES = (
@@ -92,7 +92,7 @@ class DriftCheck:
         if self._updates > _TURNS and self._updates % _PERIOD:
             return
         self._settings = list(self._read_settings())
-        # Each setting has its own divisor, so that two which are swapped give another sum.
+        # Use a different divisor for each setting, so that swapping two changes the sum.
         self._level = sum(_level(one[-1]) / math.sqrt(n) for n, one in enumerate(self._settings, 1))
         windows = [_window(flat, self._turn) for flat in self._probe.parts()]
         self._turn += 1
@@ -103,7 +103,7 @@ class DriftCheck:
         if sample.is_cpu:
             self._sums = sums
         else:
-            # They are read at the next exchange, so that the step need not wait for the device.
+            # Defer reading the sums to the next exchange, to avoid a GPU synchronization.
             self._sums = Reading(torch.stack(sums))
 
     def _read_settings(self) -> Iterator[tuple[int, int, str, float]]:
@@ -189,7 +189,10 @@ class DriftCheck:
                     )
 
     def compare_now(self, parameters: Sequence[torch.Tensor], comm: Communicator, why: str) -> None:
-        """Compare all weights, citing `why` as the cause of a mismatch. All ranks call this."""
+        """Compare all weights across workers. All ranks must call this.
+
+        If they differ, the error message gives `why` as the cause.
+        """
         self.take(parameters, self._step)
         self._compare_weights(comm, why)
 
@@ -199,7 +202,7 @@ class DriftCheck:
         own = [_summary(flat) for flat in self._probe.parts()]
         everyone = comm.allgather_object(own, _WHAT)
         names = {id(parameter): name for name, parameter in self._module.named_parameters()}
-        # So many fingerprints cover the largest parameter.
+        # The number of fingerprints needed to cover the largest parameter.
         cycle = min(_TURNS, -(-max(self._probe.lengths, default=0) // _WINDOW))
         for number, parameter in enumerate(self._parameters):
             scale, *first = everyone[0][number]
@@ -274,7 +277,7 @@ def _is_close(some: float, other: float) -> bool:
 
 def _spread(total: float, squares: float, workers: int) -> float:
     """Return the square root of the workers' summed squared deviations from their mean."""
-    # What is subtracted last is the rounding error of the two sums themselves.
+    # The last term allows for the rounding error of the two sums.
     variance = squares - total**2 / workers - 1e-15 * squares
     if variance <= 0:
         return 0.0

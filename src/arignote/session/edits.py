@@ -1,10 +1,10 @@
 """Decide from two samples of the weights whether the script has replaced them between steps.
 
-If the readings are equal, as after an EMA was swapped in and out again, nothing has happened.
-Otherwise the change is a replacement, unless it is a part of the step. That is so if
+If the samples are equal, for example after EMA weights were swapped in and out, nothing happened.
+Any other change counts as a replacement, unless it looks like part of the optimizer step:
 
 - it clips the weights to two bounds,
-- it is at most twice as large as the step, as every projection is,
+- it is at most twice as large as the step, which holds for any projection,
 - or the weights stay similar, and it follows the very first step or resembles recent changes.
 """
 
@@ -19,14 +19,14 @@ import torch
 from arignote.replica.probe import Values
 from arignote.rules.replaced import is_clipping
 
-# No measurement set these thresholds. `test_edits.py` pins each, and HABITS in `test_replaced.py`
-# and `test_rows.py` have the scripts that they must tell apart.
+# These thresholds are heuristics. `test_edits.py` tests each one, and HABITS in `test_replaced.py`
+# and `test_rows.py` lists the scripts that they must distinguish.
 _SIMILAR = 0.7
 """Weights are similar if the cosine between them is larger than this."""
 _RESEMBLING = 4
 """A change resembles a recent change if it is at most this many times as large."""
 _FEW = 1 / 8
-"""If a larger fraction of the rows' elements has changed, `judge` sees that in its samples."""
+"""Changes to a larger fraction of the elements are left to `judge`, whose sample detects them."""
 _LARGE = 0.25
 """A change of a row is large if it exceeds this fraction of the tensor's root mean square.
 
@@ -45,7 +45,7 @@ def judge(
     """Return whether each tensor was replaced, and the size of the change for later comparisons.
 
     Args:
-        steps: what each of the last steps has added to the elements.
+        steps: the change that each of the last optimizer steps made to the sampled elements.
         recent: the size of the largest recent change, or 0.
     """
     change = _sizes(new - old, lengths)
@@ -58,9 +58,9 @@ def judge(
         limit = np.inf
     elif steps:
         moves = np.array([_sizes(step, lengths) for step in steps])
-        # A parameter that has hardly moved is measured by the others.
+        # For a parameter that has barely moved, use the mean movement of all parameters.
         moves = np.maximum(moves, moves.mean(1, keepdims=True))
-        # The larger of two moves may come from an exchange, which only a regular change undoes.
+        # The larger move may come from an exchange, so allow it only for recurring changes.
         move = moves.max(0) if recent and is_similar else moves.min(0)
         limit = np.maximum(2 * move + precisions * _sizes(old, lengths), limit)
     is_replaced = change > limit

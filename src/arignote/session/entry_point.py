@@ -33,17 +33,17 @@ class Choices:
 
     advice: Advice
     weighs_gradients: bool
-    """Whether a gradient may get a weight, by its batch or its loss, under any rule.
+    """Whether gradients can be scaled by batch size or by a loss weight under every rule.
 
-    If not, a rule that exchanges weights leaves the backward passes alone, and the entry point
-    calls `Session.begin_pass` itself.
+    If false, the session does not hook backward passes for rules that exchange weights, and the
+    entry point must call `Session.begin_pass`.
     """
     averages_buffers: bool
     """Whether buffers are averaged with the gradients. If not, the entry point handles them."""
     names_optimizers: bool
-    """Whether the script names the optimizers at the start.
+    """Whether the script passes its optimizers when the session starts.
 
-    All tensors that they update then belong to the module, also those that are added later.
+    If true, every tensor that they update counts as part of the module, even if it is added later.
     Otherwise the entry point adds optimizers as it finds them, and they may update other tensors.
     """
     checks_drift: bool = True
@@ -76,7 +76,10 @@ class EntryPoint:
         """Handle a completed weight update. Only called for rules that exchange weights."""
 
     def after_step(self, step: Step) -> None:
-        """Handle the end of an optimizer step. If `step.runs_rule`, set the sample counts."""
+        """Handle the end of an optimizer step.
+
+        If `step.runs_rule` is true, this should set the sample counts in `step`.
+        """
 
     def after_rule(self) -> None:
         """Handle the end of the rule's step, whether or not the optimizer updated the weights."""

@@ -15,7 +15,7 @@ from arignote.engine.engine import Engine
 from arignote.recorder.events import read_events, warn_if_replacing
 from arignote.session.record import of_process
 
-# This is an estimate, which no measurement or test set.
+# This timeout is an estimate and was not measured.
 _REPORT_SECONDS = 2.0
 """How long worker 0 waits for the others' timings; an asynchronous worker may have had no batch."""
 
@@ -44,7 +44,7 @@ class LoopEvents:
         self._losses: dict[str, tuple[Any, int]] = {}
         """The sum and the number of the losses since the last event of each kind."""
         self._last: dict[str, tuple[int, float]] = {}
-        """The step and the samples at the last event of each kind; empty unless it records."""
+        """The step and sample counts at the last event of each kind; empty when not logging."""
         self._notes = Notes(self._comm, Topic.PHASES)
         recorded, of_process.recorded = of_process.recorded, {}
         self._steps_before = recorded.get("step", 0)
@@ -107,7 +107,7 @@ class LoopEvents:
     def epoch(self) -> None:
         """Log the end of an epoch."""
         if not self._has_stepped("epoch"):
-            # The script has only looked at the data.
+            # The script iterated over the data without training on it.
             self.samples = self._last["epoch"][1] if self._last else 0.0
             return
         self._epochs += 1
@@ -127,8 +127,8 @@ class LoopEvents:
             time.sleep(0.0002)
             for source, note in self._notes.arrived("the phases of an epoch"):
                 step, seconds = note.value
-                # A report of another step came too late for its own epoch. Asynchronous workers
-                # have no common step by which we could tell that.
+                # Drop late reports from an earlier epoch. Asynchronous workers have no common step
+                # count, so all their reports are accepted.
                 if step == self._rule.steps or self._rule.options.asynchronous:
                     found[source] = seconds
         return [found.get(rank, {}) for rank in range(1, self._comm.size)]

@@ -1,21 +1,23 @@
 """Find an optimizer's master weights and keep them in sync when a rule changes the model weights.
 
-A master is a float tensor, or a slice of a flat one, that overwrites a parameter in each step. It
-would undo every exchange. There are two kinds:
+A master is a floating-point tensor, or a slice of a flat tensor, that overwrites a parameter in
+each step. Unless it is updated too, it undoes every exchange. There are two kinds:
 
-- An optimizer *keeps* it for one of its parameters. The two are equal after the update.
-- An optimizer *steps* it in place of the parameter, and the script copies it afterward. The two
-  are equal before the update.
+- A *kept* master is stored in the optimizer's state. It equals the parameter after the update.
+- A *stepped* master is optimized in place of the parameter, and the script copies it to the model
+  afterward. It equals the parameter before the update.
 
-Equal means that the master's cast has the parameter's bits. That proves nothing yet: a momentum of
-zero equals a bias of zero, and a twin of the module begins with the same values. A pair is proven
-if the weights have moved from values other than zero, and the tensor equals them then. The other
-equal tensors in the same place, such as `state[...]['master']`, are accepted on trial. Their
-weights may stand still for long, but the other workers' steps must reach them.
+"Equal" means bitwise equal after casting the master to the parameter's dtype. Equality alone proves
+nothing: zero momentum equals a zero bias, and a copy of the module starts with the same values. A
+pair is *proven* once the weights have moved from nonzero values and the tensor still equals them.
+Other equal tensors at the same *place* (an access path such as `state[...]['master']`) are accepted
+*on trial*: their weights may not move for a long time, but must still receive the other workers'
+updates.
 
-In each step, a proven pair is verified on a few elements, and a pair on trial on all. We search in
-the steps of `schedule.py`, when the optimizer's state grows or is replaced, and when a pair
-fails. Between the searches, an optimizer without masters costs no operation on a tensor.
+Each step verifies a few elements of every proven pair, and all elements of every pair on trial. The
+search for masters runs at the steps in `schedule.py`, when the optimizer's state grows or is
+replaced, and when a verification fails. Between searches, an optimizer without masters incurs no
+tensor operations.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from arignote.replica.views import local, optimized
 from arignote.session import schedule
 from arignote.session.optimizer_steps import parameters_of
 
-# No measurement set these thresholds. `test_masters.py` has the warmups that they must outlast.
+# These thresholds are heuristics. `test_masters.py` has the warmups that they must outlast.
 _PATIENT_STEPS = 64
 """Up to this step, we search in every step while a copy equals weights that have not moved."""
 _VERIFIED_ELEMENTS = 32
@@ -52,7 +54,7 @@ _OF_TORCH = {
     f"optimizer.state[...][{key!r}]"
     for key in ("step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer")
 }
-"""Torch's own SGD, Adam and AdamW keep no master in these places."""
+"""State entries in which PyTorch's SGD, Adam and AdamW never store master weights."""
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -104,7 +106,7 @@ class _Record:
     at_last_search: dict[int, Tensor] = field(default_factory=dict)
     """The checksums of the weights at the last search for stepped masters."""
     rivals: WeakSet[Optimizer] = field(default_factory=WeakSet)
-    """The optimizers that have made a step since that search."""
+    """The optimizers that have stepped since the last search for stepped masters."""
 
     @property
     def is_due(self) -> bool:
@@ -114,10 +116,10 @@ class _Record:
         self.search_until = self.steps + schedule.FIRST_STEPS - 1
 
     def accept(self, pairs: Sequence[_Pair], earlier: Mapping[int, Tensor]) -> list[_Pair]:
-        """Return the (parameter, master) pairs found in state entries known to hold masters.
+        """Return the candidate `pairs` that come from optimizer state known to hold master weights.
 
-        A pair is proven if its weights have moved since the `earlier` checksums and are still
-        equal.
+        A state entry is known to hold masters once one of its pairs is proven: the weights have
+        changed since the `earlier` checksums, and the candidate still equals them.
         """
         for pair in pairs:
             old = earlier.get(id(pair.parameter))
@@ -133,7 +135,7 @@ class _Record:
         return [pair for pair in pairs if pair.place in places]
 
     def verified(self, pairs: Sequence[_Pair]) -> list[_Pair]:
-        """Return the pairs whose master weights still equal the parameter, or schedule a search."""
+        """Return the pairs whose master equals the parameter. A mismatch triggers a new search."""
         flags = [_differs(pair, is_sampled=pair.key in self.proven) for pair in pairs]
         equal = [pair for pair, differs in zip(pairs, _read(flags), strict=True) if not differs]
         if len(equal) < len(pairs):
@@ -158,8 +160,8 @@ class MasterWeights:
     def is_updated_through_copies(self, optimizer: Optimizer) -> bool:
         """Return whether the script copies the parameters of `optimizer` to the module.
 
-        Call it between the optimizer's steps. The first call only notes the weights, since they
-        must be seen to move.
+        Call this between the optimizer's steps. The first call only records the weights, because a
+        match counts only after the weights have changed.
         """
         record = self._record(optimizer)
         record.steps += 1
@@ -170,7 +172,7 @@ class MasterWeights:
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Verify or find the master weights that `optimizer` updates in place of the parameters."""
-        # This runs in every step, whose calls are counted.
+        # This runs in every step, so avoid the extra function call if the record exists.
         record = self._records.get(optimizer) or self._record(optimizer)
         record.steps += 1
         record.is_scheduled = schedule.is_due(record.steps)
@@ -183,7 +185,7 @@ class MasterWeights:
             record.before_update = _checksums(self._parameters_in(optimizer))
 
     def after_update(self, optimizer: Optimizer) -> None:
-        """Verify or find master weights in the optimizer; copy updated masters to the model."""
+        """Verify or find master weights after an update, and copy them to the model if needed."""
         record = self._records.get(optimizer) or self._record(optimizer)
         if record.stepped:
             self._copy_stepped(record)
@@ -237,7 +239,8 @@ class MasterWeights:
         if not foreign:
             record.stepped = []
             return
-        # If an optimizer updates a parameter itself, an equal tensor is only its twin.
+        # If an optimizer updates a parameter itself, an equal tensor is merely a copy, not a
+        # master.
         taken = {id(p) for one in (optimizer, *record.rivals) for p in parameters_of(one)}
         for rival in set(record.rivals) - {optimizer}:
             other = self._record(rival)
@@ -252,8 +255,8 @@ class MasterWeights:
         proven = [pair for pair in record.stepped if pair.key in record.proven]
         for pair in proven:
             pair.parameter.data.copy_(pair.master)
-        # Our own copy would make a wrong pair look right. So if a master on trial has moved, we
-        # leave it alone, and the next search sees whether the script has copied it.
+        # Copying would make a wrong pair look right. So if a master on trial has changed, do not
+        # copy it; the next search shows whether the script did.
         on_trial = [pair for pair in record.stepped if pair.key not in record.proven]
         record.stepped = proven + record.verified(on_trial)
 
@@ -291,7 +294,7 @@ def _walk(
     elif isinstance(value, Optimizer) or "param_groups" in getattr(value, "__dict__", ()):
         seen.add(id(value))
         if isinstance(value, ASGD):
-            # Its average equals the weights until the averaging begins, but is never read.
+            # ASGD's average equals the weights until averaging begins, but is never copied back.
             seen.update(id(local(one["ax"])) for one in value.state.values() if "ax" in one)
         for name, item in vars(value).items():
             yield from _walk(item, f"{place}.{name}", owner, seen, depth - 1)
@@ -322,7 +325,7 @@ class _Index:
                 self._numbers[parameter.dtype, first, condition].append(number)
 
     def pairs(self, kept: OptimizerTensor, first: float) -> Iterator[_Pair]:
-        """Yield the parameter matches for a stored tensor, as a whole or as consecutive slices."""
+        """Yield the parameters that equal an optimizer tensor, or consecutive slices of it."""
         tensor = kept.tensor
         if kept.owner is not None:
             pair = self._match(kept, 0, first, id(kept.owner))
@@ -352,7 +355,8 @@ class _Index:
                 continue
             cast = torch.tensor(first, dtype=dtype, device="cpu").item()
             numbers = self._numbers.get((dtype, cast, condition), [])
-            # Norms and biases begin alike. Their masters are usually in the module's order.
+            # Norm layers and biases start with equal values, so try them in module order, which
+            # their masters usually follow.
             start = bisect(numbers, self._last.get(kept.place, -1))
             for position in range(start, start + len(numbers)):
                 number = numbers[position % len(numbers)]
@@ -424,7 +428,7 @@ def _follow(master: Tensor, weights: Tensor) -> None:
         return
     cast = master.to(weights.dtype)
     moved = (master - cast).add_(weights)
-    # The lower bits of a large value may be too much for a smaller one.
+    # The low-order bits kept from a large value may change how a smaller value rounds.
     is_right = _bits(moved.to(weights.dtype)) == _bits(weights)
     moved = torch.where(is_right, moved, weights)
     master.copy_(torch.where(_bits(cast) == _bits(weights), master, moved))

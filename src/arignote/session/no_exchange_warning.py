@@ -55,7 +55,7 @@ def watch_if_launched() -> None:
 
 
 def note_exchange() -> None:
-    """Note that this worker exchanges data with the others."""
+    """Record that this worker exchanges data with the other workers."""
     of_process.has_exchanged = True
 
 

@@ -1,8 +1,8 @@
 """Intercept every `optimizer.step()` of a script, so that synchronization rules can run around it.
 
-A rule may decide when the update runs, and whether it does. A hook cannot, so the method `step` is
-replaced. But others may have kept the old method, as Accelerate does for its GradScaler. Torch's
-step hooks see those steps too, and run the same code before and after the update.
+A rule may need to delay or skip the update. A hook cannot do that, so the `step` method is
+replaced. Other code may still hold the original method, as Accelerate does for its GradScaler.
+PyTorch's step hooks catch those calls and run the same code before and after the update.
 
 Nothing else is set on the optimizer, because frameworks inspect it.
 """
@@ -68,7 +68,7 @@ class Step:
 
 
 _by_optimizer: weakref.WeakValueDictionary[int, OptimizerSteps] = weakref.WeakValueDictionary()
-"""By the id of the optimizer, which stays alive as long as its entry does."""
+"""The interceptors, keyed by optimizer id. An optimizer stays alive as long as its entry."""
 
 
 def unwrapped(optimizer: Any) -> Any:
@@ -101,7 +101,7 @@ def _after_overflow(optimizer: Any) -> None:
 
 
 watch_scalers = internals.patch_of_skipped_steps(_after_overflow).hold
-"""Count a step that a GradScaler skips as a step without an update, until `remove`.
+"""Treat steps that a GradScaler skips as steps without an update, until the handle is removed.
 
 A gradient may overflow on one worker alone, and the others would then wait for this one.
 """
@@ -117,7 +117,7 @@ class _Bypass:
     gradients: list[tuple[torch.Tensor, torch.Tensor | None]] = field(default_factory=list)
     """The parameters whose gradients are hidden from the optimizer, with these gradients."""
     weights: list[tuple[torch.Tensor, torch.Tensor]] = field(default_factory=list)
-    """The parameters that a rule must see first, with their values before the update."""
+    """The `Step.weights_first` parameters, each paired with its value before the update."""
 
 
 class OptimizerSteps:
@@ -159,7 +159,8 @@ class OptimizerSteps:
         optimizer = self.optimizer
         original = optimizer.step
         had_own = "step" in vars(optimizer)
-        # A scheduler may wrap our function. It then stays, and must not keep this object alive.
+        # If an LR scheduler wraps the patched method, the patch cannot be removed. Clearing this
+        # list then disables the patch and releases this object.
         active = [self]
 
         # The signature must still begin with `self`, because a GradScaler inspects it.
@@ -183,8 +184,8 @@ class OptimizerSteps:
     def _step(
         self, original: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]
     ) -> Any:
-        # If the script compiles its step, the compiler follows it into this method. It may compile
-        # `original`, and is kept out of all that we call around that.
+        # If the script compiles its step, the compiler traces into this method. It may compile
+        # `original`, but the helpers around that call are excluded from compilation.
         steps = self._begin(arguments, options)
         if _rule_decides(steps):
             return self._update_within_rule(original, steps)

@@ -2,16 +2,16 @@
 
 This covers the cases that `masters.py` cannot fix.
 
-*By behavior.* Some elements of the weights are read around an exchange and around the next update.
-An element's change is gone if the update leaves it near its value from before the exchange. A
-gradient can do that to some elements, but not to nearly all of the change, several times in a row.
-Elements that are zero or at a bound do not count, since pruning and clipping put them back rightly.
-The samples are judged one step later, so no GPU is waited for. After the first exchanges, we look
-only at one exchange after each step of `schedule.py`.
+*By behavior.* The weights are sampled before and after an exchange and the next update. An
+element's change counts as undone if the update returns it close to its value before the exchange. A
+gradient can do that to some elements, but not to nearly all of them several times in a row.
+Elements that are zero or at a bound are ignored, because pruning and clipping legitimately reset
+them. Samples are evaluated one step later to avoid a GPU synchronization. After the first
+exchanges, only one exchange is checked after each step in `schedule.py`.
 
-*By structure.* Some optimizers pull the weights toward a tensor of their own slowly or rarely,
-which looks like a gradient. So in the first steps, we look for tensors that are nearly the weights
-but no masters. The optimizer may only read them, and the warning says so.
+*By structure.* Some optimizers slowly or occasionally pull the weights toward a stored tensor,
+which looks like a gradient. The first steps therefore search for optimizer tensors that are close
+to the weights but are not master weights. Such a tensor may be harmless, and the warning says so.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from arignote.session import schedule
 from arignote.session.masters import MasterWeights
 from arignote.session.optimizer_steps import parameters_of
 
-# No measurement set these thresholds. In `test_overwrites.py`, they must name dual averaging and
-# a Lookahead within a few steps, and none of the HARMLESS optimizers.
+# These thresholds are heuristics. In `test_overwrites.py`, they must flag dual averaging and
+# Lookahead within a few steps, and none of the HARMLESS optimizers.
 _ELEMENTS = 1 << 14
 """The approximate number of elements sampled across all parameters. An exchange may change few."""
 _FEW_ELEMENTS = 64
@@ -44,11 +44,11 @@ _IDLE_STEPS = 2048
 _REPEATS = 3
 """The number of consecutive exchanges that must be undone before a warning."""
 _GONE_SHARE = 0.8
-"""An exchange is undone if this share of its squared change is gone."""
+"""An exchange counts as undone if this fraction of its squared change is reverted."""
 _SIGHTINGS = 2
 """A tensor must be close to the weights in this many of the first steps."""
 _NEAR = 0.5
-"""Its distance from them is then below this share of their standard deviation."""
+"""A tensor is close if its RMS distance is below this fraction of the weights' std."""
 
 _ADVICE = (
     "each worker trains independently or discards the other workers' updates. Use the rule bsp "
@@ -87,7 +87,7 @@ class OverwriteCheck:
         self._open: _Exchange | None = None
         self._complete: _Exchange | None = None
         self._undone: Counter[Optimizer | None] = Counter()
-        """For the parameters of each optimizer, and the rest, the exchanges undone in a row."""
+        """The number of consecutive undone exchanges per optimizer (None: other parameters)."""
         self._sightings: Counter[tuple[Optimizer, str]] = Counter()
 
     def before_update(self) -> None:
@@ -96,7 +96,10 @@ class OverwriteCheck:
             self._open.before_update = self._probe.read()
 
     def after_update(self, optimizers: Sequence[Optimizer]) -> str:
-        """Return a one-time warning if exchanges are being undone. Call this before the rule."""
+        """Return a warning, once, if the other workers' updates keep being overwritten.
+
+        Call this after the optimizer update and before the rule runs.
+        """
         if self._is_done:
             return ""
         self._steps += 1
@@ -178,7 +181,7 @@ class OverwriteCheck:
         if self._steps > schedule.FIRST_STEPS:
             return ""
         for optimizer in optimizers:
-            # All copies are started before the first is waited for.
+            # Build the list first, so that all device-to-host copies start before any wait.
             for place in _places_near_weights(list(self._unexplained(optimizer))):
                 self._sightings[optimizer, place] += 1
                 if self._sightings[optimizer, place] == _SIGHTINGS:
@@ -190,7 +193,7 @@ class OverwriteCheck:
         return ""
 
     def _unexplained(self, optimizer: Optimizer) -> Iterator[tuple[str, Reading, Reading]]:
-        """Yield the location and samples of each non-master optimizer tensor and its parameter."""
+        """Sample each optimizer tensor that is not a master weight, along with its parameter."""
         known = set(map(id, self._parameters))
         by_shape = defaultdict(list)
         for parameter in parameters_of(optimizer):

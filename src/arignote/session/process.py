@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from arignote.session.attachment import Attachment
 
 _JOIN_SECONDS = 300.0
-"""How long the first call waits for the others. It is the default of `attach`, not measured."""
+"""How long to wait for the other workers to join. This matches the default of `attach`."""
 _FIRST = 100
 """The priority of a finalizer that runs before those of multiprocessing itself."""
 _LIBRARIES = str(Path(__file__).parents[2]), str(Path(torch.__file__).parents[1])
@@ -59,12 +59,12 @@ class Process:
     Attributes:
         groups: the workers, and the servers if there are any.
         device: this worker's device; None before the first call of `arignote.device`.
-        attachments: those that are still open, in the order of the `attach` calls.
+        attachments: the attachments that are still open, in the order of the `attach` calls.
         rules_without_session: the open rules of DeepSpeed engines, which end like attachments.
         attached, sharded: how many modules were attached so far, and how many loaders sharded.
         loops: the open loops over sharded loaders.
-        before_leaving: called when the script ends, and returns whether this worker has
-            ended its training without the others. If not, all workers close together.
+        before_leaving: called when the script ends. It returns True if this worker has finished
+            training independently; otherwise all workers close their sessions together.
         last_words: callbacks that run first when the script ends successfully. They must not block.
     """
 
@@ -213,7 +213,7 @@ class Process:
         line = changed_batches.current.last_line()
         # Python sets `last_value` also if the script has an excepthook of its own.
         has_raised = isinstance(getattr(sys, "last_value", None), Exception)
-        # Our launcher sees the exit code, and names the shares itself.
+        # Our launcher sees the exit code, and prints the hint about `--shares` itself.
         if (has_raised or isinstance(self._status, int)) and not _has_launcher():
             line = failure.likely_cause
         if line:
@@ -226,8 +226,8 @@ class Process:
         if isinstance(error, Exception):
             failure.report_and_exit(error, self._rank)
         if isinstance(self._status, int):
-            # `mp.spawn` has written the error to a file. The parent shows that of the worker which
-            # ends first, so this one must not wait for the others.
+            # `mp.spawn` has written the error to a file. The parent shows the error of the first
+            # worker to exit, so this worker must not wait for the others.
             self._name_shares()
             sys.stdout.flush()
             sys.stderr.flush()
@@ -249,7 +249,7 @@ class Process:
         if self._size != 1 and os.getpid() == self.pid:
             failure.report_and_exit(error.with_traceback(trace), self._rank)
         report, of_script = failure.describe(error, 0), own_stderr.of_script()
-        # The hook of torch.distributed gives this one a buffer, and prints it if we return.
+        # torch.distributed's excepthook redirects stderr to a buffer, printed only if we return.
         sys.stderr = sys.__stderr__ or sys.stderr
         if of_script is not sys.stderr:
             own_stderr.copy(report.text(), self._rank, of_script, skips_stderr=True)
@@ -282,7 +282,9 @@ _process: Process | None = None
 
 
 def process(rendezvous: Rendezvous | None = None) -> Process:
-    """Return the `Process`. The first call joins the run; without MPI, it uses `rendezvous`.
+    """Return this worker's `Process` object, joining the run on the first call.
+
+    Without MPI, the workers find each other through `rendezvous`.
 
     Raises:
         UserError: this process is a worker's child, which cannot communicate.
@@ -313,9 +315,10 @@ def current_share() -> float:
 
 
 def at_line(name: str) -> str:
-    """Prepare for a collective call, and return `name` with the calling line of the user's script.
+    """Label a collective call with the line of the user's script from which it is made.
 
-    An example is `arignote.save (train.py:12)`.
+    For example, `name` becomes `arignote.save (train.py:12)`. This also tells any workers that are
+    out of data to join the collective.
     """
     if _process is not None:
         _process.loops.before_collective()

@@ -1,7 +1,7 @@
 """Count a script's backward passes, steps and exchanges to determine whether its rule ever ran.
 
-Each session has a record, and so has the process. The advice depends on the kind of script, and is
-in `no_exchange_warning.py`, `attachment.py`, `drop_in/checks/unused_rule.py` and
+Each session has a record, and so does the process. The resulting warnings depend on the kind of
+script, and are in `no_exchange_warning.py`, `attachment.py`, `drop_in/checks/unused_rule.py` and
 `script/unseen_updates.py`.
 """
 
@@ -25,7 +25,7 @@ class Record:
     passes: int = 0
     """DDP's synchronizing backward passes; for a module, those since its last step."""
     most_passes: int = 1
-    """The most passes that a step has had."""
+    """The largest number of backward passes in one step."""
     steps: float = 0
     """The number of steps of all optimizers together."""
     rule_steps: int = 0
@@ -36,10 +36,10 @@ class Record:
     needs_wrapper: bool = False
     """Whether this is a process whose rule can only start in a DDP wrapper."""
     rank: int | None = None
-    """None until such a process has created a process group."""
+    """With `needs_wrapper`, the rank once the script has created a process group; else None."""
     has_wrapper: bool = False
     is_taken_over: bool = False
-    """Whether a pass has gone through a wrapper whose rule has all that it needs."""
+    """Whether a backward pass has gone through a DDP wrapper whose rule is fully set up."""
     has_warned: bool = False
     has_named_same_batches: bool = False
     recorded: dict[str, Any] = field(default_factory=dict)
@@ -52,7 +52,7 @@ of_process = Record()
 def verdict(record: Record, loads: int = 0) -> Verdict:
     """Classify whether the synchronization rule ran and, if it did not, why.
 
-    Up to `loads` changes of the weights are treated as loads instead of updates.
+    The first `loads` changes of the weights are attributed to checkpoint loading, not to updates.
     """
     if len(record.checksums) - 1 > loads:
         return "unseen updates"

@@ -1,12 +1,12 @@
 """Detect weights that the script replaces between steps, for example by loading a checkpoint.
 
-A few elements of every parameter are read after each step and before the next one. `edits.py`
-judges a change, and the rule is told of a replacement (`rules/replaced.py`). A change between the
-last backward pass and the step is a part of the step.
+A few elements of every parameter are sampled after each step and before the next. `edits.py`
+classifies any change, and the rule is notified of replacements (`rules/replaced.py`). A change
+between the last backward pass and the optimizer step counts as part of the step.
 
-These samples may miss a few rows, such as the embeddings of new tokens. That does no harm if a rule
-only averages the weights. But an outer optimizer takes such a change for a step, and its momentum
-repeats it several times. So for such rules we also read the first elements of every row.
+The samples may miss changes to a few rows, such as the embeddings of new tokens. That is harmless
+if a rule only averages the weights. But an outer optimizer mistakes such a change for a step, and
+its momentum repeats it several times. For such rules, the start of every row is sampled too.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from arignote.rules.driver import Driver
 from arignote.rules.replaced import Part
 from arignote.session import edits
 
-# No measurement set these thresholds. `test_replaced.py` and `test_rows.py` have their scripts.
+# These thresholds are heuristics, tested by the scripts in `test_replaced.py` and `test_rows.py`.
 _ELEMENTS = 64
 """The maximum number of elements sampled per parameter. Stored states depend on this layout."""
 _COLUMNS = 4
@@ -64,7 +64,7 @@ class ReplacedWeights:
         self._probe = Probe(self._tensors.values(), _sample_of, keeps_views=True)
         self._row_parts: list[Part] = []
         if self._driver.distorts_edits:
-            # Each forward pass shrinks some rows of these, which is a part of the step.
+            # Embeddings with `max_norm` rescale rows in each forward pass, which is not an edit.
             shrunk = {id(one.weight) for one in replica.module.modules() if _has_max_norm(one)}
             self._row_parts = [part for part, one in self._tensors.items() if id(one) not in shrunk]
         self._rows = Probe([self._tensors[part] for part in self._row_parts], _row_heads)
@@ -92,7 +92,7 @@ class ReplacedWeights:
         self._steps: deque[tuple[Reading, Reading]] = deque(maxlen=2)
         """The samples before and after each of the last steps."""
         self._step_goes_on = False
-        """Whether another optimizer is still to step in the last of these."""
+        """Whether the latest step in `_steps` is still waiting for another optimizer."""
         self._recent: list[tuple[float, int]] = []
         """The size of each recent change, and for how many more steps it counts."""
 
@@ -111,7 +111,8 @@ class ReplacedWeights:
     def after_common_load(self) -> None:
         """Record tensors that all workers have loaded with equal values. All ranks must call this.
 
-        If one worker has just saved those, it sees no change, and would seem not to have loaded.
+        A worker that has just saved these values sees no change, so it would otherwise appear not
+        to have loaded them.
         """
         is_changed = not torch.equal(self._probe.read().get(), self._after.get())
         checksums = [checksum_of([tensor]) for tensor in self._tensors.values()]
@@ -153,7 +154,7 @@ class ReplacedWeights:
         replica = self._replica
         before = self._probe.read()
         replica.collect_parameters()
-        # Later, the step judges a change, since the script may take it back until then.
+        # After the first step, leave this to `before_step`, as the script may still undo a change.
         parts = [] if self._rule.steps else self._judge(self._first or before)[0]
         self._first = None
         self._driver.note_replaced(replica, replaced.current(replica, parts, lasting=False))
@@ -170,7 +171,7 @@ class ReplacedWeights:
         old = before.get()
         now = self._probe.read().get()
         known = self._after.get()
-        # Where the script has changed nothing, the sum might be rounded to another value.
+        # Where the script changed nothing, copy the value exactly to avoid a rounding error.
         self._after = Reading(torch.where(known == old, now, known + (now - old)))
 
     def after_step(self, *, ran_rule: bool) -> None:
@@ -219,7 +220,7 @@ class ReplacedWeights:
         self._note_edit(parts, size)
         self._recent = [(earlier, left - 1) for earlier, left in self._recent if left > 1]
         if size:
-            # What looks like a replacement may be the first of a change after every step.
+            # An apparent replacement may be the first instance of an edit that follows every step.
             steps = 1 if parts else _REMEMBERED_STEPS
             self._recent.append((size, steps * len(self._replica.optimizers)))
         return parts
@@ -256,8 +257,8 @@ class ReplacedWeights:
     def _set_aside(self) -> Iterator[replaced.Values]:
         """Yield the weights replaced since the last step, and restore them when the block exits.
 
-        In the block, a rule may mix in messages. That is no change by the script, and it must not
-        reach the replaced weights.
+        Within the block, a rule may apply updates from other workers. These must not count as
+        changes by the script, and must not affect the replaced weights.
         """
         replica = self._replica
         before = self._probe.read()
@@ -284,7 +285,7 @@ class ReplacedWeights:
         replica = self._replica
         with self._set_aside() as fresh:
             if rule.options.asynchronous and not self._driver.restarts_alone:
-                self._driver.agree(replica)  # Its workers meet nowhere else.
+                self._driver.agree(replica)  # The workers have no other sync point.
             own = fresh
             if self._driver.replaced:
                 own = replaced.read(replica.parameters, self._driver.replaced) | fresh
@@ -301,13 +302,13 @@ class ReplacedWeights:
                 yield
 
     def state(self) -> dict[str, Any]:
-        """Return the rule's state and the script's pending weight edits. All ranks call this."""
+        """Return the rule's state and the pending weight edits. All ranks must call this."""
         with self._set_aside() as fresh:
             state: dict[str, Any] = {"rule": self._rule.state_dict()}
         starts = self._driver.replaced | fresh
         if starts:
             state["replaced"] = [[*part, values] for part, values in starts.items()]
-        # The next change is judged by these, and must be judged alike after a resume.
+        # Save the samples so that the next change is classified the same way after a resume.
         state["samples"] = [reading.get() for step in self._steps for reading in step]
         if not fresh:
             state["last_sample"] = self._after.get()

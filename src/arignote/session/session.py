@@ -8,8 +8,8 @@
                   the last optimizer's step.
     close         `close` finishes the rule, and removes all hooks.
 
-What differs between them is in `entry_point.py`. Only rules that average gradients, and scripts
-that weigh them, need `backward.py` and `averaging.py`.
+`entry_point.py` defines what differs between the two. `backward.py` and `averaging.py` are only
+needed if the rule averages gradients or the script weights them.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class Session:
         self._start_engine(choices, out)
         self._follow_gradients(choices)
         self._follow_weights()
-        # Averaged gradients need their places at once, so `backward.py` looks in every pass.
+        # With gradient averaging, `backward.py` already checks for new layers in every pass.
         self._checks_layers = self.averaging is None and self.comm.size > 1
         self.attachment.on_leave.append(partial(_check_at_end, weakref.ref(self)))
         self._synchronize_batch_norm()
@@ -251,12 +251,13 @@ class Session:
         if self._checks_layers:
             is_due = self.replica.may_miss_more() or schedule.is_due(self.record.rule_steps + 1)
             if is_due and self.replica.missing():
-                # A rule that cannot follow new layers raises an error, and the end need not warn.
+                # If the rule rejects new layers, it raises an error here, so skip the warning at
+                # exit.
                 self._is_unchecked = False
                 rule.gradients_moved(self.replica)
         step.runs_rule = step.optimizer is self.optimizers[-1]
         if not (step.samples or rule.exchanges_gradients):
-            # Workers that must keep equal weights leave that decision to their rule.
+            # Workers that must keep equal weights let the rule decide whether to drop it.
             step.is_dropped = rule.weights_are_local or not step.runs_rule
         if step.runs_rule:
             self.entry_point.before_rule(step)
@@ -292,7 +293,7 @@ class Session:
             replica.run_update = self.weights.from_current_weights(update)
         if self.events is not None:
             self.events.begin()
-        of_process.has_exchanged = True  # If the run is too short for it, the attachment says so.
+        of_process.has_exchanged = True  # `Attachment` warns if the run is too short.
         weight = step.samples if step else 1.0
         self.engine.step(replica, StepInput(weight, is_averaged=replica.averaged_in_backward))
         self.record.rule_steps += 1
@@ -332,8 +333,8 @@ class Session:
     def step_without_update(sessions: Sequence[Session]) -> None:
         """Run the sessions' rules for a step that this worker skipped, to match the other workers.
 
-        They are prepared and nested as in the other workers' `optimizer.step()`, so that their
-        collectives come in the same order.
+        The rules are prepared and nested as in the other workers' `optimizer.step()`, so that their
+        collectives run in the same order.
         """
         step = optimizer_steps.no_update
         for session in sessions:
@@ -361,7 +362,7 @@ class Session:
     def rule_state(self) -> dict[str, Any]:
         """Return the state that the rule needs to resume. All ranks must call this."""
         if self.events is not None:
-            # A resumed run reads from this event how far it is.
+            # A resumed run reads its epoch and sample count from this event.
             self.events.step(now=True)
         self.replica.collect_parameters()
         if self.replaced is not None:
@@ -377,7 +378,8 @@ class Session:
         if self.replaced is not None:
             self.replaced.restore(states if same_rule else (), same_workers=same_workers)
         if self.backward is not None:
-            # With another link rate, the rule has set new hooks, which must run before ours.
+            # If the link rate changed, the rule has registered new hooks, which must run before
+            # ours.
             self.backward.hook_anew()
 
     def close_with_consensus(self, *, keeps_buffers: bool = False) -> None:
@@ -385,7 +387,7 @@ class Session:
 
         These are the weights and buffers of `consensus`. All ranks must call this.
         """
-        # Our advice for unfrozen layers is to start another session, which comes here.
+        # We advise starting a new session after unfreezing layers, so do not warn in that case.
         self._checks_layers = False
         agreed = []
         buffers = {}
@@ -423,7 +425,7 @@ class Session:
         if gradients is not None:
             for parameter in replica.trained:
                 if parameter.grad is not None and gradients.holds(parameter):
-                    # Otherwise it would keep the flat vectors of all workers in memory.
+                    # A view would keep the flat gradient buffers of all workers in memory.
                     parameter.grad = parameter.grad.clone()
         replica.disable_flat_gradients()
         replica.flat_weights = None
@@ -459,7 +461,7 @@ class Session:
 
     @internals.not_compiled
     def __del__(self, _is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        # When Python ends, `leave` has done this if it was needed, and our globals may be gone.
+        # At interpreter exit, `Process.leave` has already done this, and globals may be gone.
         if not _is_finalizing():
             with internals.untraced():
                 self._note_weights()

@@ -1,4 +1,4 @@
-"""Decide which data loops get uneven per-worker batches (`--shares`), and tell the rule the sizes.
+"""Decide which data loops get uneven per-worker batch sizes under `--shares`.
 
 The decision is made before a loop's first batch, because data loaders prefetch. Only a backward
 pass shows that a loop trains, so Arignote guesses and then checks the guess. The averaging weights
@@ -46,11 +46,11 @@ class Epoch:
     """Each worker's samples in its first step."""
     trains: bool = False
     is_doubtful: bool = False
-    """Whether it follows a divided training, and only eval mode has kept it undivided."""
+    """Whether earlier training was split unevenly, but this epoch is not because of eval mode."""
     own_sampler: str = ""
     """The name of the script's own batch sampler, whose batches stay whole."""
     taken: int = 0
-    """The divided batches that the script has taken."""
+    """The number of unevenly split batches that the script has fetched."""
 
 
 class Division:
@@ -61,7 +61,7 @@ class Division:
         self._rank = rank
         self._trained: list[Epoch] = []
         self._ended: Epoch | None = None
-        """A divided epoch that has ended since the last backward pass."""
+        """An unevenly split epoch that has ended since the last backward pass."""
         self._said: set[str] = set()
         self.changed = changed_batches.ChangedBatches(shares.option, rank)
 
@@ -110,7 +110,7 @@ class Division:
         """Record that a batch of `epoch` was used in a backward pass.
 
         Raises:
-            UserError: other workers may have divided this epoch, and this one has not.
+            UserError: this worker did not split the epoch's batches, but other workers may have.
         """
         if epoch.is_doubtful and not epoch.is_divided:
             # Often only worker 0 validates, and the others are still in training mode.
@@ -207,7 +207,7 @@ def division_among(comm: Communicator, *, is_new: bool) -> Division | None:
     """Return the batch-splitting state that all modules use, or None without `--shares`.
 
     Args:
-        is_new: whether a module begins to train, and does not only get another rule.
+        is_new: whether a new module starts training, as opposed to a module switching rules.
 
     Raises:
         UserError: the shares do not suit the workers.
@@ -245,7 +245,7 @@ class Weighting:
             shapes: the shapes of the module's inputs, if they must differ between the workers.
 
         Raises:
-            UserError: the workers have divided their batches differently, or do not use them.
+            UserError: the workers split their batches differently, or the script ignores the split.
         """
         if not self.has_begun:
             self.has_begun = True
@@ -271,7 +271,7 @@ class Weighting:
         """Make the rule weight the workers in proportion to `counts` from its next step on."""
         if self._rule is None:
             return
-        # Workers under qsgd import this file, and need no rule.
+        # Import lazily, because qsgd workers use this module without the engine's rules.
         from arignote.rules.driver import Driver
 
         Driver(self._rule).weigh_by(counts)

@@ -42,11 +42,12 @@ def start_session(
 ) -> Session:
     """Start a distributed training session for `module`. All ranks must call this.
 
-    An earlier session for the same parameters ends, and leaves its consensus in the module.
+    Any earlier session for the same parameters is ended, leaving its consensus weights in the
+    module.
 
     Args:
-        kept: the ids of the buffers and frozen parameters that do not take worker 0's values. If
-            it is given, the end of an earlier session averages no buffer either.
+        kept: the ids of the buffers and frozen parameters that are not broadcast from worker 0. If
+            given, buffers are also not averaged when an earlier session ends.
         peers: the workers that have the same tensors as this one; by default all.
 
     Raises:
@@ -140,7 +141,7 @@ def _make_room(here: Process, trained: set[int], *, keeps_buffers: bool) -> None
     )
     for (attachment, session), workers in zip(earlier, gone_on, strict=True):
         if workers:
-            # A worker that still has it, perhaps as its best model, keeps a plain module.
+            # A worker that still holds the module, perhaps as its best model, keeps a plain module.
             here.close(attachment)
         elif session is not None:
             now = [p for p in session.replica.to_train() if p.requires_grad or id(p) in trained]
@@ -149,7 +150,7 @@ def _make_room(here: Process, trained: set[int], *, keeps_buffers: bool) -> None
 
 
 def _divide_parameters(here: Process) -> None:
-    """Assign each shared parameter to the newest session that trains it. All ranks call this."""
+    """Assign each shared parameter to the newest session training it. All ranks must call this."""
     taken: set[int] = set()
     for session in reversed(here.sessions):
         own = {id(parameter) for parameter in session.module.parameters()}

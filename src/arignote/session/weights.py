@@ -1,9 +1,9 @@
 """Run the checks that a weight-exchanging rule needs around each optimizer update.
 
-The rule changes the module's weights, but it is not the only one to do so. The script may replace
-them (`replaced.py`). The optimizer may overwrite them from master weights, which must then follow
-the exchange (`masters.py`), or from something else, which is reported (`overwrites.py`). So is
-a weight decay that works against the other workers (`coupled_decay.py`).
+The rule is not the only code that changes the weights. The script may replace them (`replaced.py`).
+The optimizer may overwrite them from master weights, which must then be updated after each exchange
+(`masters.py`), or from another source, which triggers a warning (`overwrites.py`). Weight decay
+that cancels other workers' updates also triggers a warning (`coupled_decay.py`).
 
 These checks sample the weights through `replica/probe.py`, at these moments of a step:
 
@@ -14,7 +14,7 @@ These checks sample the weights through `replica/probe.py`, at these moments of 
     after_step       reads        follows          reads
 
 The search for masters and `overwrites` need more elements, so they follow `schedule.py`. A sample
-is judged one step later, so that no GPU is waited for.
+is evaluated one step later to avoid a GPU synchronization.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class LocalWeights:
     """Tracks changes to this worker's weights by the script, the optimizer and the rule.
 
     Attributes:
-        replaced: None if the rule need not know of weights that the script replaces.
+        replaced: the detector for weights that the script replaces; None if the rule needs none.
     """
 
     def __init__(self, replica: ModuleReplica, rule: Rule) -> None:
@@ -53,7 +53,7 @@ class LocalWeights:
         self._is_step_complete = False
 
     def only_follows(self, optimizer: Optimizer) -> bool:
-        """Return whether `optimizer` only follows a completed step, as an EMA update does."""
+        """Return whether `optimizer` only post-processes a finished step, like an EMA update."""
         return self._is_step_complete and self._replica.is_follower(optimizer)
 
     def before_backward(self) -> None:
@@ -72,7 +72,7 @@ class LocalWeights:
         """Run the checks before an optimizer update. With `runs_rule`, this may be collective.
 
         Args:
-            optimizer: None if the script has skipped the step, or if we do not follow it yet.
+            optimizer: None if the script has skipped the step, or the optimizer is not tracked yet.
         """
         if optimizer is not None:
             self.masters.before_update(optimizer)
