@@ -54,11 +54,11 @@ class Driver:
     """Times qsgd's gradient exchanges, and uses the timings to pick the bit width and the rule.
 
     Args:
-        least: see `Timer`.
+        least: all-reduces a tensor of timings in place to its minimum over the workers.
         prints: whether this worker prints the chosen bit width.
 
     Attributes:
-        trial: set from `start_trial` until `auto` has decided.
+        trial: `auto`'s pending decision, or None before `start_trial` and after the decision.
     """
 
     def __init__(
@@ -84,7 +84,8 @@ class Driver:
 
         All ranks of the route must call this.
 
-        NCCL allocates memory in the first call of each kind, and there may be none left later.
+        All ranks of the route must call this. NCCL allocates memory on the first call of each kind
+        of collective, and the GPU may be full later.
         """
         if not accelerator.is_gpu(self.device):
             return

@@ -1,6 +1,6 @@
 """Start compiling the Numba kernels that the run will need, as early as `import torch`.
 
-Torchrun imports torch seconds before its workers do, so it usually starts the helper for them.
+torchrun imports torch seconds before its workers do, so it usually starts the compiler process.
 """
 
 from __future__ import annotations

@@ -67,7 +67,7 @@ def refuse_without_reducer(feature: str) -> NoReturn:
 
 
 def _needs_reducer(feature: str) -> Obstacle:
-    # `shares/weighted_gradients.py` refuses these.
+    # `shares/weighted_gradients.py` rejects these features.
     lacks_shares = feature in ("join()", _OVER_A_PART, "a delayed or compiled all_reduce")
     shares = " and remove --shares" if lacks_shares and os.environ.get(SHARES_VARIABLE) else ""
     return Obstacle(feature, f"Use {rule_option('qsgd')} instead{shares}.")
@@ -90,7 +90,7 @@ def stop(line: str) -> NoReturn:
 
 
 def is_sharded(parameter: Any) -> bool:
-    """Return whether the workers hold different parts of `parameter`."""
+    """Return whether `parameter` is a DTensor."""
     return type(parameter).__name__ == "DTensor"
 
 

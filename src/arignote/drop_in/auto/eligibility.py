@@ -3,9 +3,9 @@
 `auto` switches only if the steps meet all of these conditions, and otherwise stays on `qsgd`:
 
 - a synchronizing backward pass is followed by one step of each of the model's optimizers,
-- these are of the classes below, have only the model's parameters, and are called directly,
-- nothing but their updates changes the weights, not even a step hook or a closure, and
-- the script's collectives are small, carry no weight or gradient, and lie outside of the update.
+- the optimizers are of known classes, hold only the model's parameters, and are called directly,
+- only the optimizer updates change the weights (no step hook or closure does), and
+- the script's collectives are small, send no weights or gradients, and run outside the update.
 
 An *obstacle* is a string that explains which condition a script violates. It is shown to the user
 as the reason for staying on `qsgd`. `step_hooks.py` reports the steps to `Watch`.
@@ -55,7 +55,7 @@ class Watch:
 
     Attributes:
         ids: the `id` of each parameter.
-        steps: the number of passes after which optimizers have stepped, without the last pass.
+        steps: the number of completed steps. A step is counted when the next backward pass begins.
     """
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
@@ -79,7 +79,7 @@ class Watch:
         """How often the model's optimizers have stepped since the last pass."""
         self._most_calls = 0
         self._updating: tuple[int, str] | None = None
-        """The thread and the name of an optimizer that is within its update."""
+        """The thread id and class name of the optimizer that is currently updating, if any."""
         self._weights: Tensor | None = None
         """A sample of the weights, taken at the end of the last update."""
         self._bytes = [0]

@@ -29,7 +29,7 @@ from arignote.session.process import process
 
 _WHAT = "the broadcast of optimizer state after trickle"
 _left: WeakSet[Optimizer] = WeakSet()
-"""The optimizers of the sessions that we have ended. Their states differ between the workers."""
+"""The optimizers of sessions that were ended here. Their states differ between the workers."""
 _has_left = False
 """Whether a session has been ended. Unlike `_left`, this is the same on all workers."""
 
@@ -70,7 +70,7 @@ def _level_scalers() -> None:
     states = {scaler: state for scaler in found if (state := scaler.state_dict())}
     of_all = process().groups.workers.allgather_object(sorted(states.values(), key=str), _WHAT)
     if any(theirs != of_all[0] for theirs in of_all):
-        # The state also counts the steps until the scale grows, so it is taken whole.
+        # The state also counts the steps until the scale grows, so copy all of it.
         least = min((state for theirs in of_all for state in theirs), key=itemgetter("scale"))
         for scaler in states:
             scaler.load_state_dict(least)
@@ -80,7 +80,7 @@ def before_first_pass(parameters: list[nn.Parameter]) -> None:
     """Broadcast rank 0's state for optimizers that return from `trickle` to `qsgd`.
 
     All ranks must call this. By the first backward pass, the script has dropped any optimizers that
-        it replaced, so their state is not sent.
+    it replaced, so their state is not sent.
     """
     if not _has_left:
         return
@@ -97,7 +97,7 @@ def before_first_pass(parameters: list[nn.Parameter]) -> None:
     comm = process().groups.workers
     # A worker without any state takes part too, since it cannot know that the others have none.
     sizes = comm.allgather_object([tensor.numel() for tensor in tensors], _WHAT)
-    # If the sizes differ, the weights come to differ, and `checks/weight_check.py` says so.
+    # If the sizes differ, the weights will diverge, and `checks/weight_check.py` reports that.
     if tensors and all(theirs == sizes[0] for theirs in sizes):
         with torch.no_grad():
             broadcast_differing_(tensors, comm, _WHAT)

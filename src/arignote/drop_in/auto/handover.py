@@ -34,7 +34,7 @@ class LiveWrapper:
         # A session would omit layers that are temporarily frozen, as in GAN training.
         if not reducer.has_same_parameters(ddp):
             return "the script freezes, unfreezes or replaces layers"
-        # A worker that has run out of batches would not come to the vote after a step.
+        # A worker that has run out of batches would miss the vote that follows a step.
         return "the script uses join()" if reducer.has_joined(ddp) else ""
 
     def has_spare_buckets(self) -> bool:
@@ -53,12 +53,12 @@ class LiveWrapper:
         from arignote.drop_in.shares import weighted_gradients
 
         use_sessions(rule)
-        # The step has ended, so no sum of qsgd is under way, and torch's reducers can go. The
-        # patches come first, because they are what makes DDP build our reducer.
+        # The step has ended, so no qsgd all-reduce is in flight and torch's reducers can be
+        # dropped. Apply the patches first, because they make DDP build Arignote's reducer.
         self._patch()
         replace_reducers()
         if accelerator.is_gpu(self._wrapper.device):
-            # Torch only frees its cache if an allocation fails, which under WSL2 spills instead.
+            # Torch frees its cache only when an allocation fails, but WSL2 spills to RAM instead.
             accelerator.free_cached_memory()
         # From now on the weights differ by design, which these checks would report.
         for check in list(weight_check.mail().checks):

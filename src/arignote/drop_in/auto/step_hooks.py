@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 open_trials: WeakSet[Trial] = WeakSet()
 """The trials that have not yet chosen a rule."""
 _update_hooks: dict[int, list[RemovableHandle]] = {}
-"""The hooks around the update of each optimizer that is within a step, by the optimizer's id."""
+"""The hooks around the update of each optimizer that is mid-step, keyed by the optimizer's id."""
 
 
 def install() -> None:

@@ -2,11 +2,11 @@
 
 The decision process for one model is called a *trial*. It switches if `trickle` is faster and safe:
 
-    passes 1 to 5       are timed with 4 bits, or only three        qsgd/decision.py
+    passes 1 to 5       are timed at 4 bits (3 may be enough)       qsgd/decision.py
     their steps         show whether switching is safe              eligibility.py, step_hooks.py
     the next pass       the workers vote: stay, or switch           `Trial.after_pass`
     its step            they vote again, check that `trickle` fits  `Trial.after_step`
-                        and is fast enough, and hand over
+                        and is fast enough, and switch
 
 The first vote happens in the backward pass, because only that is certain to run on all workers. A
 worker may skip the optimizer step and wait in one of the script's collectives. Before the second
@@ -62,7 +62,7 @@ accumulate without `no_sync`, and a GradScaler may skip its first dozen steps.""
 _RATE_TOLERANCE = 0.01
 """Learning rates count as equal within 1 %, as in `checks/desync.py`."""
 _LATE_SECONDS = 10.0
-"""We assume that a worker has skipped a step if it is late by one step plus this time."""
+"""Assume that a worker skipped a step if it is late by more than one step plus this time."""
 _MOST_ROLL_CALLS = 3
 """A roll call also fails in a network outage, so it is retried if all workers reached the step."""
 _NAP_SECONDS = 0.001
@@ -174,7 +174,7 @@ class Trial:
         self.collectives = 0
         """The number of collectives that the script has called since the last backward pass."""
         self._missed_after: int | None = None
-        """If a roll call has failed since the last pass, the `collectives` before it."""
+        """The value of `collectives` when a roll call failed, if one failed since the last pass."""
         self._earlier_steps = _steps_of_sessions()
         self._is_beside_trickle = False
         """Whether an earlier model has made steps under `trickle` during this trial."""
@@ -210,8 +210,8 @@ class Trial:
         if self._missed_after is not None:
             return
         if not self._call_roll():
-            # An absent worker knows nothing of this, and will vote in the next pass. So the trial
-            # must stay open until then, and that vote decides for all.
+            # The absent worker missed this roll call and will vote in the next backward pass. Keep
+            # the trial open until then, so that this vote decides for all workers.
             self._missed_after = self.collectives
             return
         if self._last_obstacle():
@@ -231,12 +231,13 @@ class Trial:
     def _call_roll(self) -> bool:
         """Return whether all workers have reached this optimizer step, waiting for a limited time.
 
-        Each worker sends two messages: that it has arrived, and whether everyone else's first
-            message came in time. It waits for the second messages only in that case, so they are
-            certain to come.
+        Each worker sends two messages: first that it has arrived, and then whether everyone else's
+        first message came in time. It waits for the others' second messages only if all first
+        messages came, so that wait always ends.
 
         All callers get the same answer. If a worker never arrives, all others time out. If only one
-            worker times out, its second message says no to everyone, including the late worker.
+        worker times out, its second message reports the failure to everyone, including the late
+        worker.
         """
         assert self._roll is not None
         roll, others = self._roll, self._workers.others
@@ -264,7 +265,10 @@ class Trial:
         return [_Vote(*vote) for vote in self._gather(own)]
 
     def _absence(self, votes: list[_Vote]) -> str:
-        """Return the reason not to switch if workers skipped a step, or else prepare to retry."""
+        """Return a reason not to switch to `trickle` if some workers skipped an optimizer step.
+
+        Return an empty string if the roll call (`_call_roll`) succeeded or will be retried.
+        """
         places = {vote.missed_after for vote in votes}
         if places == {None}:
             return ""
@@ -297,7 +301,7 @@ class Trial:
             self._stay(obstacle)
         elif all(vote.has_seen_enough for vote in votes):
             self._phase = _Phase.DUE
-            # The roll call gets its own communicator, since its notes may remain unread.
+            # The roll call gets its own communicator, since its messages may remain unread.
             self._roll = self._roll or Notes(self._workers.split(0), Topic.PROGRESS)
         else:
             self._phase = _Phase.WATCHING
@@ -315,9 +319,9 @@ class Trial:
         return own or handover.obstacle_beside(self._parameters)
 
     def _lack_of_room(self) -> str:
-        """Choose where to keep `trickle`'s state, and describe any worker's memory shortage.
+        """Check that every worker has enough memory for `trickle`, and choose where its state goes.
 
-        All ranks must call this.
+        Return a description of the shortage, or an empty string. All ranks must call this.
         """
         from arignote.rules.trickle import placement
 
@@ -372,14 +376,14 @@ class Trial:
             share = None if self._is_beside_trickle else timing.link / timing.step
             facts = self._report.name, rule, self.watch.steps + 1, share
             say(wording.auto_hands_over(*facts, uses_host_memory=self._uses_host_memory))
-        # Every worker has the same votes, and qsgd has left the same weights on all. So from here
-        # on none may turn back: one that stayed with qsgd would wait for gradients that never come.
+        # All workers have the same votes and the same weights. No worker may back out from here on,
+        # because a worker that stayed on qsgd would wait forever for gradients.
         collectives.observer = None
         failure.advice = (
             f"the auto rule switched to {rule} during this run. You can prevent the switch by "
             f"using {rule_option('qsgd')} instead"
         )
-        # The script may step within `no_grad`, but a session looks at the graph.
+        # The script may step within `no_grad`, but starting a session needs autograd.
         with torch.inference_mode(False), torch.enable_grad():
             self._model.hand_over(f"{rule}:state={self._state}" if self._state else rule)
         logger.addFilter(_after_hand_over)

@@ -1,12 +1,13 @@
 """Detect and explain deadlocks that occur when the workers' scripts take different branches.
 
 Under DDP all workers have the same gradients and weights, so they skip the same steps, lower their
-learning rates together, and stop together. If their weights differ, one worker may do so alone.
+learning rates together, and stop together. If their weights differ, one worker may do any of these
+alone:
 
 - A **skipped step** does no harm: see `rules/slots.py` for `trickle`, and otherwise `skips.py`.
 - **Learning rates** that differ are reported.
 - A worker that waits for a peer that has **left its training loop** stops with an error.
-- So does a worker that starts a **collective checkpoint save** while the others keep training.
+- A worker that starts a **collective checkpoint save** while the others train stops with an error.
 
 At **the end of its script**, a worker exits if it can. Otherwise it waits for as long as the other
 hosts respond.
@@ -36,12 +37,13 @@ from arignote.rules.slots import Slots
 
 _AMONG_SOME = "the call of "
 _KEPT_STEPS = 4096
-"""This only bounds the memory. The workers are at most a period apart."""
+"""Limits memory use. The workers are never more than one synchronization period apart."""
 _RATE_TOLERANCE = 0.01
 """The manual promises this tolerance. The test script `unequal_rates` differs by half."""
 _STUCK_SECONDS = 3.0
-"""A collective that does not wait for all workers, such as a broadcast, has finished by then. This
-is an estimate; the delay of `late_skip` in that test script must not count as a deadlock."""
+"""A wait counts as a deadlock only after this time, because a broadcast, for example, need not
+block all workers. This is an estimate, and must exceed the delay in the test script `late_skip`.
+"""
 _IDLE_NAP_SECONDS = 0.02
 _SAME_FOR_SAVES = "All workers must also agree on when to save a checkpoint."
 _SAVE_ADVICE = (
@@ -70,7 +72,7 @@ class Progress:
         self.slots: list[Slots] = []
         self.skips = Skips(self._journal)
         self._steps: OrderedDict[tuple[int, Position], dict[int, StepEntry]] = OrderedDict()
-        """Each worker's first step of a module at a position."""
+        """Maps (module, position) to each worker's first step there, to compare learning rates."""
         self._only_waits_for_ends = False
         self._last_save = ("", 0)
         """The call site of the last save, and the number of backward passes before it."""
@@ -209,7 +211,7 @@ class Progress:
 
     def _compare_rates(self, step: StepEntry, other: int, theirs: float) -> None:
         own = step.learning_rate
-        # The rate of a skipped step is NaN, for which this is false.
+        # A skipped step has a learning rate of NaN, so this comparison is false for it.
         if abs(own - theirs) > _RATE_TOLERANCE * max(own, theirs):
             self._warn(
                 "rates",
@@ -287,7 +289,7 @@ class Progress:
                 raise self._stuck(peer, place)
 
     def _is_behind(self, peer: Worker) -> bool:
-        """Return whether `peer` has yet to start a backward pass or step that we depend on."""
+        """Return whether `peer` has yet to start a backward pass or step that this worker needs."""
         lacks_steps = self.skips.lacks_steps(peer.rank, self.comm.rank)
         return lacks_steps or peer.position.passes < self._own.position.passes
 
@@ -317,7 +319,7 @@ class Progress:
             f"worker {self.comm.rank} is waiting at {what} after {own:,} backward passes"
         )
         if failure.likely_cause:
-            # The report adds that cause, which is not the script's fault.
+            # The error report adds the likely cause, so do not blame the script here.
             return UserError(worker_positions)
         if self._is_apart_at_save(peer) or peer.doing.startswith(SAVE) != what.startswith(SAVE):
             return UserError(

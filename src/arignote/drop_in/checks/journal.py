@@ -22,8 +22,9 @@ STEP = "a step"
 
 _MOST_STEPS = 8
 _SECONDS_APART = 0.25
-"""A running worker sends an update after this many steps or seconds. Neither is tuned; they only
-delay a warning, or the catching up of a worker that skipped a step under a periodic rule."""
+"""A running worker sends an update after this many steps or seconds. The values are not tuned. They
+only affect how soon a warning appears, or a worker catches up on a skipped step.
+"""
 
 
 class Position(NamedTuple):
@@ -51,7 +52,7 @@ class Worker:
     doing: str = ""
     """The collective that the worker is waiting in, `LEFT_GROUP`, `ENDED`, or an empty string."""
     last_save: int = 0
-    """The number of its last collective that belonged to the save of a checkpoint."""
+    """The sequence number of the worker's last collective that was part of a checkpoint save."""
 
     @property
     def has_left(self) -> bool:

@@ -95,7 +95,7 @@ class OwnExchange:
 
             self._optimizer, self._other_steps, self._samples = weakref.ref(optimizer), 0, []
             weights = sorted(filter(can_sample, _trained(optimizer)), key=Tensor.numel)
-            # A copy from another device would wait for the GPU.
+            # Use tensors on one device only, because a cross-device copy would wait for the GPU.
             self._weights = [w for w in weights if w.device == weights[-1].device][:_TENSORS]
         return not self._other_steps
 

@@ -21,7 +21,7 @@ _INPUTS = (
     "tensor",
     "tensors",
 )
-"""The names that torch's functions have for their input."""
+"""The parameter names that torch.distributed functions use for their input tensors."""
 _OUTPUTS = ("tensor_list", "output_tensor")
 
 
@@ -31,7 +31,7 @@ class Payload(NamedTuple):
     is_sum: bool
     """Whether the workers' tensors are reduced, rather than only copied."""
     given: list[Tensor]
-    """What this worker contributes."""
+    """The tensors that this worker sends."""
     written: list[Tensor]
     """The script's tensors that a gather or a broadcast overwrites."""
     elements: int

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 PASSES = 8
 _LEAST_DISTINCT = 3
-"""A constant input has two checksums if the last batch of an epoch is smaller."""
+"""The minimum number of distinct checksums. Even a constant input has two if a batch is smaller."""
 _ELEMENTS = 4096
 """Elements sampled per tensor, enough that padding or a shared prompt cannot fill the sample."""
 _MOST_DEPTH = 6
@@ -101,7 +101,10 @@ class InputCheck:
         return self._has_ended
 
     def compare(self) -> None:
-        """Send the input checksums to worker 0, or compare them on worker 0, once ready."""
+        """Send this worker's input checksums to worker 0, which compares all of them.
+
+        This does nothing until enough forward passes have been sampled.
+        """
         rank = self._workers.rank
         if self._has_ended or len(self._passes) < PASSES:
             return

@@ -9,13 +9,13 @@ preconditioner. So we inspect the effect of a step that calls collectives. The u
 
 1. some weights got the same update on all workers, although their gradients differed,
 2. the collectives carried enough elements for that update, and
-3. a worker has sent too little for its gradient of these weights to be part of it.
+3. some worker sent too little data for its gradients to have contributed to that update.
 
-Compressed gradients can look the same. So if the step also had indices, bytes, single transfers,
-subgroups or sums with masks, we only warn.
+Compressed gradients can look the same. So if the step also sent indices or raw bytes, or used
+point-to-point transfers, subgroups or masked sums, we only warn.
 
-The workers compare that in a few of the steps in which they have waited for each other anyway.
-Divisions without a gather, a broadcast or a sum of all workers are left to `volume.py`.
+The workers run this check in a few of the steps in which they already wait for each other. Sharding
+that uses no gather, broadcast or all-reduce over all workers is left to `volume.py`.
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ if TYPE_CHECKING:
     from arignote.comm.base import Communicator
     from arignote.session.session import Session
 
-# No measurement set these numbers. tests/drop_in/ddp/user_scripts/communicating.py has
-# scripts on both sides of them.
+# These thresholds are heuristics. tests/drop_in/ddp/user_scripts/communicating.py has scripts on
+# both sides of them.
 _QUIET_STEPS = 16
 """After this many steps without a collective, we stop sampling weights for a comparison."""
 _TOLERANCE = 1e-3
-"""Updates are the same if they differ by less than this part of their norm."""
+"""Updates are the same if they differ by less than this fraction of their norm."""
 _SMALL = 1 / 8
-"""Less than this part of the update's elements are norms, losses or shapes."""
+"""Traffic below this fraction of the update's size is assumed to be norms, losses or shapes."""
 _BY_CHANCE = 1 / 64
 """This fraction of the updates may match by chance, as the signs of a short tensor can."""
 _DESCRIPTION = 32
@@ -60,8 +60,10 @@ _WHOLE = 0.9
 """A worker that all-reduces its gradient sends this fraction of it; the rest may underflow."""
 _COVERED = 0.7
 _SHARED = 1 / 16
-"""If each worker fills its own part of a sum, most positions are covered and hardly any twice.
-Sparsity masks that cover as many positions overlap more."""
+"""If each worker fills its own part of a summed tensor, at least `_COVERED` of the positions are
+nonzero, and at most `_SHARED` of those on several workers. Equally dense sparsity masks overlap
+more.
+"""
 _MARKS = 256
 """The number of positions that are compared in each summed tensor."""
 
@@ -81,7 +83,7 @@ class Carried:
     summed: int = 0
     """Elements of all reductions since the backward pass began, as hooks may average gradients."""
     filled: int = 0
-    """How many of them were not zero on this worker."""
+    """How many of the `summed` elements were nonzero on this worker."""
     marks: list[tuple[int, str]] = field(default_factory=list)
     """For each summed tensor, a stride, and a 1 for each nonzero element at that stride."""
     hidden: int = 0
@@ -89,7 +91,7 @@ class Carried:
     handed: int = 0
     """Floating-point elements of the non-reducing collectives within the update."""
     own: int = 0
-    """How many of them came from this worker, and could be gradients."""
+    """How many of the `handed` elements came from this worker and could be gradients."""
 
 
 class Update(NamedTuple):
@@ -152,7 +154,7 @@ def verdict_of(reports: Sequence[UpdateReport]) -> Verdict:
         total = sum(filled.values())
         is_sure = total >= _COVERED * common and _filled_twice(reports) <= _SHARED * total
     else:
-        # Muon may average the gradients of the embeddings, and divide only the other weights.
+        # Muon may average the gradients of the embeddings, and shard only the other weights.
         rest = common - summed
         is_enough = any(rest <= count <= padding * rest for count in (handed, hidden))
         is_suspect = is_enough and min(own.values()) < rest
@@ -200,12 +202,12 @@ class DividedUpdates:
         self._has_updated = False
         self._has_warned = False
         self._place = ""
-        """The collective that most likely divides the running update, if it has one."""
+        """The call site of the collective that most likely shards the current update, if any."""
         self._largest = False, 0
         self._steps = 0
         """The number of updates with collectives so far."""
         self._looks_for = 0
-        """For how many further updates we take samples."""
+        """The number of upcoming updates for which to sample the weights."""
         self._weights: list[Tensor] = []
         self._gradients: list[tuple[int, int]] = []
 
@@ -216,7 +218,7 @@ class DividedUpdates:
             self._carried = Carried()
 
     def after_backward(self) -> None:
-        """Restart the tracking of an update after a backward pass within an optimizer closure."""
+        """Reset the statistics of the current optimizer step if its closure ran a backward pass."""
         if self._place:
             self._forget_update()
         if self._weights:
@@ -242,13 +244,13 @@ class DividedUpdates:
             if any(tensor.is_floating_point() for tensor in tensors):
                 carried.handed += payload.elements
                 if self._weights and not self._are_weights(payload.written):
-                    # A worker that has no part in this turn often sends zeros.
+                    # A worker that has nothing to contribute to this call often sends zeros.
                     carried.own += sum(
                         tensor.numel() for tensor in payload.given if _nonzero(tensor)
                     )
             else:
                 carried.hidden += payload.elements
-        # All workers must count the same steps, and only these calls have one size on all.
+        # All workers must count the same steps, and only these calls have the same size on all.
         is_alike = name.startswith(("all_reduce", "all_gather", "broadcast"))
         # If a sum averages some of the gradients, the sharding is in the other collective.
         weight = not payload.is_sum and payload.elements > _DESCRIPTION, payload.elements
@@ -364,7 +366,7 @@ def _nonzero(tensor: Tensor) -> int:
 
 
 def _marks(tensor: Tensor) -> tuple[int, str]:
-    stride = tensor.numel() // _MARKS | 1  # An even one would meet only a few columns.
+    stride = tensor.numel() // _MARKS | 1  # An even stride could hit only a few columns.
     is_filled = tensor.detach().reshape(-1)[::stride] != 0
     return stride, "".join("1" if flag else "0" for flag in is_filled.tolist())
 

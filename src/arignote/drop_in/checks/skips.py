@@ -20,17 +20,16 @@ from arignote.drop_in.checks.journal import STEP, Journal, StepEntry
 from arignote.drop_in.checks.stalls import LEFT_GROUP
 
 _MOST_COUNTED = 64
-"""Longer runs of passes or collectives count as one situation, which only bounds the memory."""
+"""The cap on the counts that make up a *situation* (see `_situation`), to limit memory use."""
 MakeStep = Callable[[Callable[[int], None]], None]
-"""Runs the rule without a weight update, for a module and all modules that share its optimizer.
-It first passes the numbers of those other modules to its argument, which counts the step."""
+"""Before that, it calls its argument with the id of each other module, to count the step."""
 
 
 @dataclass
 class _Module:
     make_step: weakref.WeakMethod[MakeStep]
     open_passes: int = 0
-    """Its synchronizing backward passes since its last step."""
+    """The number of synchronizing backward passes since the module's last step."""
 
 
 class Skips:
@@ -41,11 +40,11 @@ class Skips:
         self._rank = journal.own.rank
         self._modules: dict[int, _Module] = {}
         self._steps: Counter[tuple[int, int]] = Counter()
-        """The steps that we know of, by worker and module."""
+        """The latest known step number, keyed by (rank, module)."""
         self._unmatched = {peer.rank: deque[StepEntry]() for peer in journal.peers}
         self._collectives_since_pass = 0
         self._last_time: dict[tuple[int, ...], str] = {}
-        """What the script did when it was last in a situation."""
+        """What the script did next when it was last in each situation (see `_situation`)."""
         self._stepped_last = -1
         self._may_have_skipped = False
 
@@ -76,7 +75,7 @@ class Skips:
     def before_step(self, module: int) -> None:
         """Make up for any skipped steps before an optimizer step begins."""
         if not self._modules:
-            # The rule has slots, so no step of another worker is ever made up for.
+            # The rule handles skipped steps itself (`rules/slots.py`), so drop the peers' steps.
             for steps in self._unmatched.values():
                 steps.clear()
             return
@@ -117,7 +116,7 @@ class Skips:
         if without_step - {stepping} and usual != event:
             self._may_have_skipped = True
         if usual.startswith(STEP) and stepping is None:
-            # All workers may have skipped this one step. That must not hide a later skip by one.
+            # All workers may have skipped this step, which must not hide a later skip by only one.
             del self._last_time[situation]
         else:
             self._last_time[situation] = event
@@ -138,7 +137,7 @@ class Skips:
     def _match_steps(self) -> None:
         position = self._journal.own.position
         queues = self._unmatched.values()
-        # While a rule waits, notes of any peer may come in, so we begin anew after each step.
+        # New updates can arrive while a rule waits, so rescan all queues after each step.
         while earlier := [steps for steps in queues if steps and steps[0].position < position]:
             step = earlier[0].popleft()
             if step.module in self._modules and step.number > self._steps[self._rank, step.module]:
@@ -148,7 +147,7 @@ class Skips:
         def count(module: int) -> None:
             number = self._steps[self._rank, module] + 1
             self._journal.add(StepEntry(module, number, math.nan, theirs.position))
-            # Only the passes that have followed the other worker's step still wait for one.
+            # Only backward passes that came after the peer's step still need a step.
             later = self._journal.own.position.passes - theirs.position.passes
             self._modules[module].open_passes = min(self._modules[module].open_passes, later)
 

@@ -29,21 +29,22 @@ if TYPE_CHECKING:
     from arignote.comm.base import Communicator
 
 T = TypeVar("T")
+# The names of calls other than collectives. `BUFFERS` and `EXCHANGE` are not counted.
 PASS, BUFFERS, CONSTRUCTOR = "a backward pass", "DDP's forward pass", "DDP's constructor"
 LEFT_GROUP, ENDED = "destroy_process_group", "the end of its script"
 EXCHANGE = "the rule's exchange"
 _LEFT_LOOP = "One of these workers has probably left its training loop early."
-"""The names of calls other than collectives. `BUFFERS` and `EXCHANGE` are not counted."""
+"""A hint for mismatched calls, used if either worker has already run a backward pass."""
 SPEAK_SECONDS = 30.0
 """A wait is reported after this time. We start querying the other workers after a third of it."""
 _LATER = 4
 """A recurring wait, such as for each evaluation, is reported again once it is this much longer."""
 _LOOKS, _QUESTIONS = 60, 6
-"""How often the thread looks and asks within `SPEAK_SECONDS`."""
+"""How many times the watchdog polls, and queries the other workers, within `SPEAK_SECONDS`."""
 _UNANSWERED = 4
-"""After so many questions, a worker counts as silent."""
+"""A worker counts as unresponsive after more than this many unanswered queries."""
 _NOTE_SECONDS = 1.0
-"""A worker's last note may arrive this much later than the end of its connections."""
+"""A worker's last message may arrive this long after its connections have closed."""
 _POLL_SECONDS = 1.0
 """Our communicators report an ongoing wait more often than this."""
 _KEPT_CALLS = 4096
@@ -59,7 +60,7 @@ class Position(NamedTuple):
     inside: str = ""
     """The call that has not returned, whether it is counted or not."""
     line: str = ""
-    """Its line of the script, as in `train.py:12`."""
+    """The line that the worker's script is executing, as in `train.py:12`."""
     session_passes: int = 0
     """The backward passes that `desync.py` has counted, which are not among the `calls`."""
 
@@ -96,7 +97,7 @@ def describe_mismatch(
     own = positions[rank]
     for other, theirs in sorted(positions.items()):
         differs = calls.get(theirs.calls, theirs.name) != theirs.name
-        # It has begun a further batch, while this worker has gone on to something else.
+        # The other worker has started another batch, but this worker went on to a different call.
         goes_on = theirs.inside == BUFFERS and calls.get(theirs.calls + 1, PASS) != PASS
         if differs or goes_on:
             advice = wording.SAME_COLLECTIVES
@@ -165,24 +166,26 @@ class StallWatch:
             for peer in workers.peers
         ]
         self._asks_in_calls = not (workers.uses_gloo or accelerator.available())
-        """MPI may warn about a query to an exited worker. On CPUs, waits are always in calls."""
+        """Whether to query other workers only while blocked in a call. MPI may warn about a query
+        to an exited worker, and without a GPU every wait happens inside a call.
+        """
         self._calls = deque([(0, "")], _KEPT_CALLS)
         self._passes = 0
         self.session_passes: Callable[[], int] = lambda: 0
         self.inside = ""
         self._since = time.monotonic()
-        """When a call has last begun or returned."""
+        """The time at which a call last started or returned."""
         self._exchanges_until = self._said_at = 0.0
         self._lock = threading.Lock()
         """Guards all of the attributes below."""
         self._notes = Notes(workers, Topic.STALLS)
         self._answers: dict[int, tuple[float, Position]] = {}
-        """When each other worker has last said where it is."""
+        """The time and content of each other worker's last position report."""
         self._asked_at = 0.0
         self._unanswered: Counter[int] = Counter()
         self._patience: dict[str, float] = defaultdict(lambda: SPEAK_SECONDS)
         self._cause = ""
-        """Why the workers cannot go on, once one of them has found that."""
+        """The reason for the deadlock, once any worker has diagnosed it."""
         self._has_raised = False
         """Whether this worker has left because of an error, which is then the real cause."""
         self._is_over = threading.Event()
@@ -229,7 +232,7 @@ class StallWatch:
             self.inside, self._since = "", time.monotonic()
 
     def _takes_wait(self, begun: float) -> bool:
-        """Record a wait in one of our communicators; return whether the watchdog reports it."""
+        """Record that a communicator is blocked, and return whether the watchdog will report it."""
         is_main = threading.current_thread() is threading.main_thread()
         if self._is_over.is_set() or self._calls[-1][1] in (LEFT_GROUP, ENDED):
             return False

@@ -28,7 +28,7 @@ from arignote.session.record import Verdict, of_process, verdict
 if TYPE_CHECKING:
     from arignote.session.session import Session
 
-# No measurement set these three. tests/drop_in/ddp/test_unused.py pins them.
+# These three thresholds are heuristics, tested in tests/drop_in/ddp/test_unused.py.
 _STEPS = 5
 """A script may make a few steps before it wraps its model, for example to try a batch size."""
 _LOADS = 2
@@ -64,7 +64,7 @@ def at_exit() -> None:
         own_exchange.at_exit()
     if of_process.has_wrapper and verdict(of_process) == "idle":
         control.mark(control.TAKEN_OVER)  # There was nothing to train.
-    elif not has_our_launcher():  # Our launcher says so itself.
+    elif not has_our_launcher():  # Arignote's launcher prints its own warning.
         _warn()
 
 
@@ -91,7 +91,7 @@ def look_for_unseen_updates(session: Session) -> None:
                 "torch.optim.Optimizer"
             )
             refuse(feature, f"Use {equal_weights_rule()} instead.")
-    # Skip the check while the accumulation is no longer than one that ended in a step before.
+    # Skip the check until the script has accumulated as many passes as in its longest step.
     if record.passes < record.most_passes or record.has_warned:
         return
     record.checksums.add(session.checksum())
@@ -112,7 +112,7 @@ def mention_rules(module: nn.Module) -> None:
     if not is_worker or os.environ.get("RANK") != "0" or workers == "1" or of_process.has_wrapper:
         return
     of_process.has_wrapper = True
-    # We cannot time the script's own backend, so we say what it sends.
+    # The script's own backend cannot be timed, so report the size of the gradients instead.
     trained = (p for p in module.parameters() if p.requires_grad and not is_lazy(p))
     megabytes = sum(p.numel() * p.element_size() for p in trained) / 1e6
     if megabytes >= 1 and os.environ.get("LOCAL_WORLD_SIZE") != workers:

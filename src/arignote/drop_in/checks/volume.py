@@ -8,13 +8,13 @@ from collections.abc import Callable
 from arignote.base.log import logger
 from arignote.drop_in.unsupported import equal_weights_rule
 
-# No measurement set these three.
+# These three thresholds are heuristics.
 _PART = 0.5
 """If collectives send this fraction of the gradients' bytes, the rule saves at most half."""
 _LEAST_BYTES = 1000
-"""So much fits into one packet. A tiny model's gradients are no larger than a logged loss."""
+"""Less traffic fits in one packet and is ignored, even if a tiny model's gradients are smaller."""
 _HEAVY_STEPS = 8
-"""We judge the mean after so many steps with such collectives, so one validation is no cause."""
+"""Evaluate the mean after this many high-traffic steps, so that one validation does not warn."""
 
 
 class Volume:

@@ -36,12 +36,12 @@ from arignote.session.process import process
 
 Values = NDArray[np.float32]
 _RARELY = 256
-"""From this pass on, the weights are compared once in so many passes."""
+"""The largest interval, in backward passes, between two comparisons."""
 _ELEMENTS = 2048
 _OF_EACH = 2, 64
-"""A sample has about `_ELEMENTS` elements, but this many of each tensor at least and at most."""
+"""The minimum and maximum sample size per tensor. A whole sample has about `_ELEMENTS` elements."""
 _ROUNDING = 1e-5
-"""Weights count as equal within this share of their size, or within twice their precision."""
+"""The relative tolerance. For trained weights, it is at least twice the dtype's precision."""
 _OF_WAY = 0.1
 """Trained weights may also differ by this fraction of how far they have moved. Different GPU models
 give different updates if an optimizer such as Muon uses bf16 matmuls. This is not measured."""
@@ -97,7 +97,7 @@ class Mail:
         self.counts: Counter[tuple[int, ...]] = Counter()
         """The number of checks so far, for each group of workers."""
         self.arrived: dict[tuple[str, int], dict[int, tuple[int, Values]]] = defaultdict(dict)
-        """The checksum of the layout and the samples of each rank, by the check and the pass."""
+        """Maps (check, backward pass) to each rank's layout checksum and weight samples."""
 
     def receive(self) -> None:
         """Store the weight samples that have arrived from other workers."""
@@ -170,7 +170,7 @@ class WeightCheck:
         self._first: tuple[Layout, Values] | None = None
         self._always_apart: set[str] = set()
         self._equal_at = 0
-        """The last step at whose beginning the weights were equal."""
+        """The last step that started with equal weights."""
         self._is_over = False
         self._device = torch.device("cpu")
         if not are_frozen:
@@ -220,7 +220,7 @@ class WeightCheck:
         module = self._module()
         if module is None or self._is_over:
             return None
-        # The script may have replaced a parameter, so we look for them anew.
+        # The script may have replaced a parameter, so look them up again.
         named = (
             (name, parameter)
             for name, parameter in module.named_parameters()

@@ -7,8 +7,8 @@ replace the reducer. Under `trickle`, a step then never touches the gradients:
     forward         DDP tells us that the next pass synchronizes          reducer.py
     backward        its end opens a slot for the next message             pass_start.py, steps.py
     optimizer.step  the session lets the optimizer update the weights     session/session.py
-    right after it  the rule sends the step, and adds the due messages    rules/trickle/step.py
-    after the rule  worker 0's changed buffers follow to the others       buffers.py
+    right after it  the rule sends its update and applies received ones   rules/trickle/step.py
+    after the rule  worker 0 sends its changed buffers to the others      buffers.py
 
 Only the backward pass is guaranteed to run on all workers. So the rule's occasional collectives run
 there, and no step waits for a collective that a peer may skip.
@@ -45,7 +45,7 @@ def install() -> None:
     if os.environ.get(SHARES_VARIABLE):
         from arignote.drop_in.shares import sizes
 
-        # They come first, so that they run within the patches that keep the workers in step.
+        # Apply these first, so that they run inside the patches that keep the workers in sync.
         for patch in patches_of_calls(sizes.checked):
             patch.hold()
     register_module_module_registration_hook(_on_new_child)

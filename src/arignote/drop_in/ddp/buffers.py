@@ -3,22 +3,22 @@
 DDP broadcasts all buffers before each forward pass, which would make the workers wait for each
 other in every step. Under a rule that lets the weights differ, this protocol replaces it:
 
-1. Every worker keeps a copy of worker 0's buffers, as far as they are *known*. In the same few
-   steps, all workers *look*: they compare their buffers with that copy, and note their values.
-   Only a comparison finds every change, since some writes do not raise a tensor's version.
-   Until it changes, a large buffer is compared by a checksum, and the largest have no copy.
-2. Worker 0 begins a *transfer* for each buffer that has changed. While transfers are open, it
-   sends one *frame* in each step, with as many of their bytes as its allowance permits.
+1. Every worker keeps a copy of worker 0's last *known* buffer values. At the same few steps, all
+   workers take a *look*: they record their buffers and compare them with that copy. A comparison is
+   needed because some writes do not increment a tensor's version counter. Until it changes, a large
+   buffer is compared by checksum, and the largest buffers are not copied.
+2. Worker 0 starts a *transfer* for each buffer that has changed. While transfers are in progress,
+   it sends one message (a *frame*) per step, with as much data as its *allowance* of bytes permits.
 3. The others read a frame exactly `_DELAY_STEPS` later, so no result depends on timing. When a
    transfer is complete, they correct the elements that differed from worker 0's at the look.
    If worker 0 had no change to report, they correct their buffer with the known copy.
 
-A look does not wait for a GPU, unless the buffers are too large for a snapshot on the host. The
-sender compares its snapshot in a thread, since a frame must leave whatever the script does next.
-The others compare theirs when they read that frame.
+A look does not synchronize with the GPU, unless the buffers are too large for a CPU snapshot. The
+sender compares its snapshot in a background thread, because the frame must be sent whatever the
+script does next. The other workers compare their snapshots when they read that frame.
 
-Under a rule with slots, worker 0 is *silent* until it has a buffer, and then names the step of its
-first frame. Only a worker that has a buffer itself waits to learn whether the silence has ended.
+Under a rule with slots (`rules/slots.py`), worker 0 is *silent* until it has a buffer, and then
+announces the step of its first frame. Only workers that have a buffer wait for that announcement.
 
 A correction gives an element worker 0's value or leaves it alone, and computes nothing. So a
 variance stays positive, and an index stays in its range. If a correction overwrites what the
@@ -51,8 +51,8 @@ from arignote.rules.first_values import broadcast_differing_
 from arignote.rules.slots import Slots
 from arignote.rules.trickle.background import Background
 
-# No measurement set these numbers. The manual promises what they give, and `test_buffers.py` has
-# the codebooks, queues and batch norms that they must serve.
+# These values are heuristics. The manual documents the resulting delays, and `test_buffers.py` has
+# the codebooks, queues and batch norms that they must support.
 _DELAY_STEPS = 4
 """A frame has this many steps to arrive."""
 _LOOK_STEPS = 8
@@ -64,15 +64,15 @@ _DEVICE_BYTES = 1 << 20
 _HOST_BYTES = 1 << 24
 """The next buffers are copied to the CPU, up to this total (2,048 steps at `_FLOOR_BYTES`)."""
 _TRANSFER_STEPS = 32
-"""A transfer that takes longer causes the warning."""
+"""Warn if a transfer takes this many steps."""
 
 _SHARE = 1 / 8
-"""The part of the rule's bytes that the buffers may add."""
+"""The traffic that buffers may add, as a fraction of the rule's traffic."""
 _FLOOR_BYTES = 1 << 13
-"""Each worker may get this much in a step, however little the rule sends."""
+"""The minimum allowance in bytes per step and receiver, however little the rule sends."""
 _FIRST_STEPS = 4
 _FIRST_FLOOR_BYTES = 1 << 16
-"""The floor in the first steps, because buffers that start from the first batch are urgent."""
+"""A higher minimum for the first steps, to quickly send buffers that the first batch sets."""
 
 _WHAT = "the broadcast of buffers"
 
@@ -119,7 +119,7 @@ class _Look:
 
     names: Sequence[str] = ()
     compared: dict[str, Tensor] = field(default_factory=dict)
-    """The values of those that are not in the snapshot."""
+    """The values of the buffers that are not in `snapshot`."""
     snapshot: Snapshot | None = None
 
 
@@ -130,22 +130,22 @@ class _Buffers:
         self._module = weakref.ref(module)
         self._ignored = frozenset(ignored)
         self.known: dict[str, Tensor] = {}
-        """These tensors are replaced, but never changed, so looks can share them.
+        """Worker 0's last known values. They are never modified in place, so looks can share them.
 
-        A meta tensor stands for first values of which there is no copy.
+        A meta tensor is a placeholder for initial values that were too large to copy.
         """
         self._checksums: dict[str, int] = {}
         """The checksums of the known values that are not stored on their buffer's device."""
         self.uncorrected = ""
-        """The name of a buffer that has changed here alone, and has no copy."""
+        """The name of a buffer that changed only on this worker and has no copy to restore."""
         self._still: StillBuffers | None = None
-        """It is set if the last look found that all small buffers had their known values."""
+        """A fingerprint of the buffers, set if the last look found all small buffers unchanged."""
         self._still_values: dict[str, Tensor] = {}
         self._names = BufferNames()
         present = self.present()
         tensors = [*present.values(), *module.parameters()]
         self.gpu = next(filter(is_gpu, (tensor.device for tensor in tensors)), None)
-        # The order of the names is that of the transfers, so the sizes must not change it.
+        # Insert the names before sorting by size, because their order sets the transfer order.
         self.known.update(present)
         total = 0
         for name, buffer in sorted(present.items(), key=lambda item: item[1].nbytes):
@@ -186,12 +186,15 @@ class _Buffers:
         return _Look(list(values), values)
 
     def values_at(self, look: _Look) -> dict[str, Tensor]:
-        """Return the buffer values recorded in a check, reusing known tensors where equal."""
+        """Return the buffer values that were recorded in a periodic check for changes.
+
+        For an unchanged buffer, the result holds the same tensor object as `known`.
+        """
         if look.snapshot is None:
             return look.compared
         values = dict(look.compared)
         for name, value in look.snapshot.items():
-            # It only holds on the GPU, and the host has a copy.
+            # The checksum is only valid on the GPU, so compare with the CPU copy instead.
             self._checksums.pop(name, None)
             values[name] = self._value(name, value)
         return {name: values[name] for name in look.names}
@@ -203,7 +206,10 @@ class _Buffers:
         return dict.fromkeys(self.known, torch.empty(0, device="cpu")) | present
 
     def _look_later(self, skipped: Set[str], includes_large: bool) -> _Look | None:
-        """Start copying GPU buffers to the CPU; return None if the small ones do not all fit."""
+        """Start copying the GPU buffers to the CPU asynchronously, to compare them later.
+
+        Return None if the small buffers alone exceed the size limit.
+        """
         due = {
             name: buffer
             for name, buffer in self._present_or_known().items()
@@ -287,9 +293,9 @@ class _Transfer:
     """An in-progress transfer of one buffer value from worker 0, possibly over several steps."""
 
     step: int
-    """The step of that look."""
+    """The step in which the value was recorded."""
     value: Tensor
-    """It is contiguous and on the CPU."""
+    """The value being transferred, as a contiguous CPU tensor."""
     own: Tensor | None = None
     """The receiver's value at the same look."""
     done_bytes: int = 0
@@ -306,10 +312,10 @@ class _Transfer:
 
 
 def _next_portions(transfers: dict[str, _Transfer], allowance: int) -> list[Tensor]:
-    """Return the chunks of the open transfers for the next message, and advance the transfers.
+    """Choose which chunks of buffer data go into the next message, and mark them as transferred.
 
-    Buffers of similar size queue in one lane, and the lanes share the allowance equally. So a
-    small buffer never waits for a large one, and a large one is not passed over forever.
+    Buffers of similar size share a queue (a *lane*), and the lanes split `allowance` bytes equally.
+    A small buffer therefore never waits for a large buffer, and a large buffer is never starved.
     """
     lanes = defaultdict(list)
     for transfer in transfers.values():
@@ -336,8 +342,8 @@ def _pop_complete(transfers: dict[str, _Transfer]) -> dict[str, _Transfer]:
 class Sender:
     """Runs on worker 0 and sends changed buffers to the other workers, a chunk per step.
 
-    A frame is a note with the allowance and the length of the announcement of new transfers. Its
-    data are that announcement, followed by the portions.
+    Each message (a *frame*) holds the byte allowance and the length of a header that lists the new
+    transfers. Its payload is that header, followed by the chunks.
     """
 
     def __init__(self, buffers: _Buffers, notes: Notes, *, is_silent: bool) -> None:
@@ -348,7 +354,7 @@ class Sender:
         self._transfers: dict[str, _Transfer] = {}
         self._step = 0
         self._spent_bytes = 0
-        """What each of the other workers has been sent."""
+        """The number of bytes sent to each receiver so far."""
         self._has_warned = False
         self._background = Background()
         if buffers.gpu is not None and notes.comm.thread_multiple:
@@ -359,8 +365,8 @@ class Sender:
         """Send this step's buffer updates. Return a warning (at most once) or an empty string.
 
         Args:
-            step: 1, 2, 3 and so on, without a gap. A step without a round repeats the number.
-            sent_bytes: what this worker's rule has sent so far.
+            step: counts up from 1 without gaps. The number repeats if the rule ran no round.
+            sent_bytes: the number of bytes that this worker's rule has sent so far.
         """
         if step == self._step:
             return ""
@@ -376,7 +382,7 @@ class Sender:
                 return ""
             self._is_silent = False
             self._notes.send(self._receivers, step)
-        # Only this thread's stream is sure to have made a copy that lies on a GPU.
+        # Copies on a GPU are only ordered with this thread's stream, so send those from here.
         if look.snapshot and not any(is_gpu(value.device) for value in look.compared.values()):
             self._is_sending = True
             self._background.run(self._send_frame, step, look, sent_bytes)
@@ -449,7 +455,7 @@ class Receiver:
         """This worker's values at each look whose frame it has not read yet."""
         self._repeated_steps = 0
         self._is_silent = slots is not None
-        """Whether worker 0 has sent nothing so far, as far as this worker has looked."""
+        """Whether no message from worker 0 has been seen yet."""
         self._has_ended = False
         self._has_warned = False
 
@@ -505,7 +511,7 @@ class Receiver:
         self._notes.poll()
         for due in range(self._repeated_steps + 1, last_step + 1):
             if not self._has_ended and (due in self._looks or self._transfers):
-                # After skips, the rule may let worker 0 be further behind than our delay.
+                # After skipped steps, worker 0 may be more than `_DELAY_STEPS` behind.
                 if self._slots is not None and not self._slots.all_have_made(due, _WHAT):
                     break
                 values = self._buffers.values_at(self._looks.pop(due, _Look()))
@@ -513,7 +519,7 @@ class Receiver:
             self._repeated_steps = due
 
     def _read(self, frame: Note, step: int, values: dict[str, Tensor]) -> None:
-        """Apply worker 0's update for `step`, given any local buffer `values` from that step."""
+        """Apply worker 0's buffer update for `step`, comparing it with this worker's `values`."""
         if frame.value is None:
             self.end()
             return
@@ -525,7 +531,7 @@ class Receiver:
             portion.numpy().data[:] = frame.data[start : start + len(portion)]
             start += len(portion)
         known = self._buffers.known
-        # A buffer without a transfer had its known value on worker 0, but perhaps not here.
+        # A buffer without a transfer is unchanged on worker 0, but may have changed locally.
         unchanged = (values.keys() & known.keys()) - self._transfers.keys()
         earlier = {
             name: values[name] for name in sorted(unchanged) if values[name] is not known[name]
@@ -549,7 +555,7 @@ def _corrected(now: Tensor, own: Tensor, theirs: Tensor) -> Tensor:
     # An element that was equal then needs no correction, however it has moved since.
     is_replaced = _bits(own) != _bits(theirs)
     if now.dtype in _COUNTING:
-        # A whole number that has moved since may be a counter, so it can only catch up.
+        # An integer value that has changed since may be a counter, so only let it catch up.
         is_counter = now != own
         if now.is_floating_point():
             for values in (now, own, theirs):
@@ -589,7 +595,7 @@ def _are_alike(one: Tensor, other: Tensor) -> bool:
 
 def _moved(value: Tensor, device: torch.device) -> Tensor:
     if value.is_cpu and is_gpu(device):
-        # A copy from other memory may wait for the GPU.
+        # Use pinned memory, because a copy from pageable memory may wait for the GPU.
         pinned = host_memory(value.numel(), value.dtype, device).view(value.shape)
         return pinned.copy_(value).to(device, non_blocking=True)
     return value.to(device)

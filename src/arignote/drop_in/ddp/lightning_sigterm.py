@@ -91,7 +91,7 @@ def _release_peers() -> None:
     progress = collectives.progress
     if progress is None:
         return
-    # Slots need no position among the collectives, which would hide a peer that has left its loop.
+    # With slots, do not count this as a collective, which would hide a peer that left its loop.
     for slots in progress.slots:
         slots.before_collective()
     if not progress.slots:

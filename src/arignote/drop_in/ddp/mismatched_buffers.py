@@ -48,7 +48,7 @@ def take_over(ddp: Any) -> None:
         n for n, buffer in ddp.module.named_buffers() if id(buffer) in taken
     }
     if len(names) == len(buffers):
-        # DDP's broadcast fails if nothing is left for it.
+        # DDP's broadcast fails if it has no buffers left to send.
         stop_broadcasting_buffers(ddp)
     ddp.register_forward_pre_hook(_before_forward)
 

@@ -34,8 +34,9 @@ class Reducer:
         self._steps: Steps | None = None
         optimizers.reducers[self] = None
         if start.exchanges_weights(_rule()):
-            # That broadcast would make the workers wait for each other in every step. A copy of a
-            # wrapper comes here too, and one worker may evaluate it alone.
+            # DDP's buffer broadcast would make the workers wait for each other in every step.
+            # Disable it here to also cover copies of a wrapper, which one worker may evaluate
+            # alone.
             internals_ddp.stop_broadcasting_buffers(ddp)
 
     def wrapped(self, syncs_buffers: bool) -> None:
@@ -68,7 +69,7 @@ class Reducer:
             else:
                 kept.add(id(buffer))
         session = _start(ddp, kept)
-        # The rule has left out the buffers that are not persistent.
+        # Starting the rule did not broadcast the non-persistent buffers.
         broadcast_at_start(common_buffers, session.comm)
         self._follow(ddp, session)
 

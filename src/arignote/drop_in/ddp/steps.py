@@ -49,7 +49,8 @@ class Steps(EntryPoint):
         self.session = session
         self.optimizers = Optimizers(session)
         self.number = -1
-        """The module's number in the journal, if several workers exchange its weights."""
+        """The module's id in `checks/journal.py`; -1 unless workers exchange its weights.
+        """
         self._progress = collectives.progress
         self._slots: Slots | None = None
         self._buffers: Sender | Receiver | None = None
@@ -78,7 +79,7 @@ class Steps(EntryPoint):
                 self._allow_skips(self._progress)
                 self._watch_collectives(self._progress)
         self.trickles_between_hosts = _trickles(session) and process().groups.workers.host_count > 1
-        """If true, the message about the switch or the amount to send already names the rule."""
+        """Whether `trickle` runs across hosts, in which case another message announces the rule."""
         if self.trickles_between_hosts:
             self._measure_gain()
 
@@ -195,7 +196,7 @@ class Steps(EntryPoint):
             return
         timer = self._meter
         is_timed = timer is not None and timer.is_timing and timer.enter()
-        # The pass of a closure lies within a step, where the rule cannot run.
+        # A closure's backward pass runs inside an optimizer step, where the rule cannot run.
         if not self.session.is_updating:
             for _ in range(self._slots.rounds_to_catch_up(f"step {self.session.rule.steps + 1}")):
                 Session.step_without_update([self.session])
@@ -289,7 +290,7 @@ class Steps(EntryPoint):
             session.weights.meet()
 
     def _before_update(self) -> None:
-        # The script may have called autograd's engine itself, so that we saw no end of the pass.
+        # If the script called the autograd engine directly, `after_backward` has not run yet.
         if self.has_new_pass:
             self.after_backward()
         if self._slots is not None and not self._slots.is_open:
@@ -306,7 +307,7 @@ class Steps(EntryPoint):
             self._progress.skips.after_rule(self.number)
 
     def _make_missed_steps(self, steps: int) -> None:
-        """Run the rule for the steps missed before an optimizer of master weights was detected."""
+        """Catch up on the rule's steps after detecting an optimizer that updates master weights."""
         while self.session.record.rule_steps < steps:
             self._before_update()
             self._announce_step(math.nan)
@@ -320,7 +321,7 @@ class Steps(EntryPoint):
         for steps in self._together():
             if steps is not self and steps.number >= 0:
                 count(steps.number)
-        # The script may be validating. Later steps could not write to tensors from that mode.
+        # The script may be in inference mode, whose tensors later steps could not write to.
         with torch.inference_mode(False):
             Session.step_without_update(self.session.stepping_together)
 

@@ -54,7 +54,7 @@ class _Qsgd:
     def __init__(self) -> None:
         self._host_groups = weakref.WeakKeyDictionary[Any, Any]()
         """Maps each process group of all workers to the subgroup of this host's workers."""
-        # Until a wrapper is used, steps may mean that each worker trains alone.
+        # Optimizer steps before any DDP wrapper is used may mean that each worker trains alone.
         self._watch = register_optimizer_step_pre_hook(self._note_step)
         self._first_step: float | None = None
         self._meter: Meter | None = None

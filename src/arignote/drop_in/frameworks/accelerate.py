@@ -21,7 +21,7 @@ _GPU_FILES = {
     "hip": ("/dev/kfd", "/dev/dxg"),
     "xpu": ("/dev/dri", "/dev/dxg"),
 }
-"""For each build of torch, the files that show a GPU which it can use."""
+"""For each type of torch build, the device files that indicate a usable GPU."""
 
 
 def prepare() -> None:

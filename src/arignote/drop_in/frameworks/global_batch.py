@@ -22,15 +22,15 @@ class Recipe(NamedTuple):
     """A framework's per-worker batch size and gradient accumulation settings."""
 
     names: tuple[str, str]
-    """The framework's settings for `batch` and `accumulation`."""
+    """The framework's names for the `batch` and `accumulation` settings."""
     batch: int
-    """0 if it is unknown."""
+    """The per-worker batch size, or 0 if it is unknown."""
     accumulation: int
 
     def settings_for(self, numerator: int, denominator: int) -> str:
-        """Return settings that multiply the batch per step by the given fraction, or "".
+        """Suggest settings that scale the global batch size by a fraction; return "" if none do.
 
-        The batch never grows, because it may fill the memory.
+        The per-worker batch size is never increased, because it may not fit in memory.
         """
         accumulation, rest = divmod(self.accumulation * numerator, denominator)
         if not rest:

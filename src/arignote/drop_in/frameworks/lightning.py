@@ -37,7 +37,7 @@ WEIGHTS_ADVICE = (
     "validation inside fit(). To avoid the transfer, evaluate with a single-device Trainer."
 )
 HARMLESS_SECONDS = 5.0
-"""Most scripts end with such a call, so a shorter broadcast of the weights gets no warning."""
+"""Most scripts end with one of these calls, so do not warn if the broadcast takes less time."""
 _INSTALLED = re.compile(r"/(site|dist)-packages/")
 _BUILDERS = (*PACKAGES, "arignote.", "hydra.", "jsonargparse.")
 """These packages create a Trainer for a script, wherever they are installed."""
@@ -56,7 +56,7 @@ def note_wrapper() -> None:
 
 
 def _connect(connector: Connector) -> None:
-    # A function of the script may create both kinds on one line, with other devices for a test.
+    # One line may create Trainers for both training and testing, so compare the devices too.
     origin = _line_of_script(), connector.devices
     _first[:] = _first or [origin]
     if not _is_one_of_several() or connector.knows_cluster or _first != [origin]:
@@ -104,7 +104,7 @@ def _is_of_library(frame: FrameType) -> bool:
     if module.startswith(_BUILDERS) or _INSTALLED.search(frame.f_code.co_filename):
         return True
     if frame.f_code.co_name == "__init__":
-        # It may be that of a subclass of the Trainer or of LightningCLI.
+        # This may be the constructor of a user's subclass of Trainer or LightningCLI.
         classes = type(frame.f_locals.get("self")).__mro__
         return any(cls.__module__.startswith(PACKAGES) for cls in classes)
     return module.partition(".")[0] in sys.stdlib_module_names

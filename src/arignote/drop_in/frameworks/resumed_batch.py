@@ -29,7 +29,7 @@ def check(arguments: Any, checkpoint: Any) -> None:
     if checkpoint is True:
         from transformers.trainer_utils import get_last_checkpoint
 
-        # Without the folder or a checkpoint in it, the Trainer raises its own error.
+        # Without the directory or a checkpoint in it, the Trainer raises its own error.
         folder = arguments.output_dir
         checkpoint = Path(folder).is_dir() and get_last_checkpoint(folder)
     saved = saved_batch(Path(checkpoint)) if checkpoint else 0
@@ -69,7 +69,7 @@ def _integer(values: list[object], *path: str) -> int:
 
 
 def _values_in(pickled: bytes) -> list[object]:
-    """Return the argument of each instruction of a pickle. Unlike unpickling, this runs nothing."""
+    """Return the argument of each opcode in a pickle. Unlike unpickling, this executes no code."""
     values: list[object] = [None]
     memo = {}
     for instruction, argument, _ in pickletools.genops(pickled):

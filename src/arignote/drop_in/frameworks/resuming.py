@@ -58,7 +58,7 @@ def _train(original: Callable[..., Any], trainer: Any, given: dict[str, Any]) ->
     ]
     try:
         if _is_restart() and not given.get("resume_from_checkpoint"):
-            # A search draws other hyperparameters after a restart.
+            # A hyperparameter search samples new values after a restart, so do not resume it.
             found = None if given.get("trial") else _newest(trainer.args, call, task)
             line = wording.trainer_begins_again(trainer.args.output_dir)
             if found is not None:
@@ -67,7 +67,7 @@ def _train(original: Callable[..., Any], trainer: Any, given: dict[str, Any]) ->
                 # With --min-workers, a restart may have fewer workers.
                 resumed_batch.check(trainer.args, None if has_finished else folder)
                 line = wording.trainer_goes_on(str(folder), has_finished=has_finished)
-                # From its last checkpoint, the Trainer would train beyond the end.
+                # Resuming from the final checkpoint would make the Trainer train past the end.
                 holders += [internals.without_epochs(trainer)] if has_finished else []
             if trainer.args.process_index == 0:
                 say(line)
@@ -128,7 +128,7 @@ def _break_seal(folder: Path) -> None:
 
 
 def _seal(trainer: Any, call: dict[str, str], task: int, folder: Path) -> None:
-    # The Trainer can do without the random states, for which it does not wait.
+    # Omit the RNG state files. They are optional, and the Trainer does not wait for them.
     names = sorted(
         file.name for file in folder.iterdir() if not file.name.startswith(("rng_", "."))
     )

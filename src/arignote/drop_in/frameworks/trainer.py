@@ -30,7 +30,7 @@ def count_tokens_alone() -> None:
 def count_tokens_together(wrapped: nn.Module) -> None:
     """Restore `average_tokens_across_devices`, since a later Trainer may reuse the arguments.
 
-    A running Trainer goes on as it is if one of its callbacks wraps another module.
+    A running Trainer is left unchanged if one of its callbacks wraps a different module.
     """
     own = set(map(id, wrapped.parameters()))
     others = (
@@ -58,9 +58,10 @@ def weigh_tokens(share_of: Callable[[Any], float]) -> None:
 class _WeightedStep:
     """Wraps `Trainer.training_step` to weight the loss correctly with uneven batch sizes.
 
-    We multiply each gradient by its share, which suits a mean over the batch. But a loss that is
-    divided by the tokens of all workers is weighted already. We cannot see whether a model uses
-    that count, so we multiply it by the share too, which is right in both cases.
+    Each gradient is multiplied by its *share* (its batch size relative to the mean), which is right
+    for a mean over the batch. But a loss that is divided by the token count of all workers is
+    already weighted. We cannot tell whether a model uses that count, so we multiply the count by
+    the share too, which is correct in both cases.
     """
 
     def __init__(self, trainer: Any, share_of: Callable[[Any], float]) -> None:
@@ -81,8 +82,8 @@ class _WeightedStep:
 class _WeightedLog:
     """Corrects the Trainer's logged loss so that each worker is weighted by its batch size.
 
-    Until then the sum stays as it is, because `train_loss` takes the steps since the last log from
-    this worker alone.
+    The Trainer's running loss is corrected only just before it is logged, because `train_loss`
+    takes the steps since the last log from this worker alone.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -91,7 +92,7 @@ class _WeightedLog:
         self._losses: Any = None
         self._of_step: Any = 0.0
         self._since_log: Any = 0.0
-        """What the weights would add to the sum."""
+        """The correction to add to the Trainer's running loss at the next log."""
 
     def add(self, loss: Any, share: float) -> None:
         # The Trainer replaces a loss that is not finite.
@@ -99,7 +100,7 @@ class _WeightedLog:
 
     def _weigh(self, tr_loss: Any) -> None:
         if tr_loss is not self._losses:
-            # Each call of `train` has a sum of its own.
+            # Each call of `train` starts a new running loss.
             self._losses = tr_loss
             self._since_log = 0.0
         self._since_log += self._of_step

@@ -55,7 +55,7 @@ def _construct(original: Callable[..., None], trainer: Any, /, *given: Any, **op
     internals.spread(trainer, workers)
     trainer.final_eval = partial(_evaluate_for_all, trainer, trainer.final_eval)
     if dist.get_rank() > 0:
-        # Such a cache has a host's absolute paths, and all hosts would write it at once.
+        # A label cache contains host-specific paths, and all hosts would write it at once.
         internals.skip_label_caches(Path.cwd())
     dist.barrier()
     # A worker without the best weights would skip the last validation, for which the others wait.
@@ -102,7 +102,10 @@ def _check_options(options: Any, device: torch.device, workers: int) -> None:
 
 
 def _own_gpu(listed: str) -> torch.device:
-    """Return this worker's GPU from the `device=` list, or by local rank if the list is short."""
+    """Return this worker's GPU from Ultralytics' `device=` list.
+
+    If the list has too few entries, the local rank is used as the GPU index.
+    """
     index, numbers = int(os.environ["LOCAL_RANK"]), listed.split(",")
     if len(numbers) >= int(os.environ["LOCAL_WORLD_SIZE"]) and numbers[index].isdecimal():
         index = int(numbers[index])

@@ -5,8 +5,8 @@ runs among them, in a session that sees their shards as plain tensors. Everythin
 a DDP script, so this package builds on `ddp/`. With `--rule auto`, the main path is `sharding.py`,
 `training.py` and `with_qsgd.py`.
 
-    fully_shard             gets the mesh of the host                     sharding.py, meshes.py
-    a forward pass          the first one takes the first host's shards   training.py, first_use.py
+    fully_shard             gets a per-host mesh                          sharding.py, meshes.py
+    a forward pass          the first one copies the first host's shards  training.py, first_use.py
     FSDP's reduce-scatter   shows that the backward pass synchronizes     model.py
     the end of that pass    starts a session, and averages under bsp      training.py, steps.py
     bsp                     sends new gradients, and corrects drift       gradients.py, drift.py

@@ -68,7 +68,7 @@ class DriftReport:
 
     def __init__(self) -> None:
         self._is_known = False
-        """Whether all workers of this host know of a drift."""
+        """Whether the drift has already been reported to all workers on this host."""
 
     def after_pass(self, *, has_mended: bool) -> None:
         """Warn if any shard was resynchronized. All ranks of the first host must call this."""
@@ -84,7 +84,7 @@ class _Watched:
     """Tracks drift in the shards that one optimizer updates, or in a model without an optimizer.
 
     It keeps no strong references between calls, because the script may want to free the memory. It
-        cannot reference parameters weakly either, because `Module.to` could then not swap them.
+    cannot reference parameters weakly either, because `Module.to` could then not swap them.
     """
 
     def __init__(self, owners: Sequence[Optimizer | Shard]) -> None:
@@ -194,7 +194,7 @@ class Comparison:
         """Resynchronize diverged shards after a backward pass. All ranks must call this.
 
         Raises:
-            UserError: the hosts have made different steps, or have different settings.
+            UserError: the hosts differ in their step counts or optimizer settings.
         """
         sent, self._sent = self._sent, None
         if sent is not None:

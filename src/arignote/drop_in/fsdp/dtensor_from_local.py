@@ -61,7 +61,7 @@ def _from_local(
             options["grad_placements"] = placements_for(device_mesh, options["grad_placements"])
     if torch.compiler.is_compiling() or not _shapes:
         return original(local_tensor, device_mesh, placements, **options)
-    # Torch's own calls are right, and some of them are in backward or in another thread.
+    # Leave torch's own calls alone. They are correct, and some run in backward or another thread.
     is_own = not str(sys._getframe(2).f_globals.get("__name__")).startswith("torch.")
     if is_own and _is_shard_of_host(local_tensor, device_mesh, placements, options):
         device_mesh = hosts.substitutes.get(device_mesh) or list(hosts.substitutes.values())[-1]
@@ -74,7 +74,10 @@ def _from_local(
 def _is_shard_of_host(
     piece: Tensor, mesh: Any, placements: Sequence[Any], options: dict[str, Any]
 ) -> bool:
-    """Return whether `piece` is a per-host shard. All workers agree, or one raises an error."""
+    """Return whether `piece` is a shard of a parameter that Arignote sharded within the host.
+
+    All workers get the same result, or one of them raises an error.
+    """
     grid = hosts.grid()
     shape = options.get("shape")
     along = [number for number, placement in enumerate(placements) if not placement.is_replicate()]
@@ -103,7 +106,7 @@ def _is_shard_of_host(
         return length == on_host[grid.host.rank]
     if tuple(shape) not in _shapes:
         return False
-    # With so few rows, some workers have equally long pieces in both layouts.
+    # With very few rows, some workers' shards have the same length in both layouts.
     return _agree_on_layout(
         (tuple(shape), dimension, parts, id(placement) in _owners),
         fits_host=length == on_host[grid.host.rank],
@@ -130,7 +133,7 @@ def _compare_replicas(piece: Tensor, shape: tuple[int, ...], position: int) -> N
     if question in _compared or piece.is_meta or not piece.numel():
         return
     values = piece.detach().flatten()
-    # Zeros or ones are right in both layouts, and tell nothing of this line's later pieces.
+    # A constant tensor fits both layouts, and says nothing about later calls from this line.
     if (values != values[0]).any():
         _compared.add(question)
         answer = str(zlib.crc32(values.contiguous().view(torch.uint8).cpu().numpy().data))

@@ -26,7 +26,7 @@ from arignote.session.process import at_line, process
 meshes: dict[tuple[Any, ...], DeviceMesh] = {}
 """The per-host meshes that are passed to `fully_shard` in place of the script's meshes."""
 kept: dict[DeviceMesh, int] = {}
-"""Maps each script mesh that keeps its parameters to its dimension that lies within a host."""
+"""The script's meshes that already shard within each host, mapped to their sharding dimension."""
 substitutes: dict[DeviceMesh, DeviceMesh] = {}
 """Maps each of the script's other meshes to the per-host mesh that replaces it."""
 _groups: dict[tuple[Any, ...], Any] = {}
@@ -52,10 +52,9 @@ class Grid:
         self.host = everyone.split(everyone.neighbors[0])
         self.peers = everyone.split(everyone.local_rank)
         self.token = everyone.allgather_object(uuid.uuid4().hex, "fully_shard")[0]
-        """A unique prefix that separates our store keys from keys left over from before a
-        restart."""
+        """A unique prefix that separates this run's store keys from those of earlier attempts."""
         if self.host.rank > 0:
-            # Each group of peers has a first worker, and all of those would say the same.
+            # Each peer group has its own rank 0, so avoid logging session messages once per group.
             logger.addFilter(lambda record: not hasattr(record, "of_session"))
 
 

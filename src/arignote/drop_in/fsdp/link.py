@@ -1,6 +1,6 @@
 """Average quantized FSDP gradients across hosts (`qsgd`), overlapping with the backward pass.
 
-    g <- g_earlier + sum over the hosts of round(the host's mean of g_new / the number of hosts)
+    g <- g_earlier + sum over the hosts of quantize(the host's mean of g_new / the number of hosts)
 
 FSDP passes a unit's new gradients to our hook, and then adds them to `.grad`. We start summing a
 copy, give FSDP zeros, and add the sum after the pass, so that accumulated gradients are not

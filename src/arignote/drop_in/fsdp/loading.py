@@ -22,7 +22,7 @@ from arignote.drop_in.unsupported import is_sharded
 from arignote.session.record import of_process
 
 _HABITUAL = 3
-"""Scattering weights in this many consecutive steps is not a load. This is an estimate."""
+"""Scattering weights in this many consecutive steps triggers a warning. This is a heuristic."""
 
 
 def follow(modules: Sequence[nn.Module]) -> None:
@@ -52,7 +52,7 @@ def distribute_tensor(
     placements = placements_for(device_mesh, placements)
     has_source = options.get("src_data_rank", 0) is not None and not is_sharded(tensor)
     if has_source and _is_like_parameter(device_mesh, placements, options):
-        # Torch would send it over the link even if all hosts have it, or must keep their own.
+        # Torch would send the tensor to hosts that already have it or must keep their own values.
         within = [placements[hosts.kept[device_mesh]]]
         result = original(tensor, hosts.host_mesh_of(device_mesh), within, **options)
         relabel(result, device_mesh, hosts.placements_on(device_mesh, result.placements[0]))
@@ -79,7 +79,7 @@ def _is_like_parameter(mesh: Any, placements: Any, options: dict[str, Any]) -> b
 
 
 def _is_within_own_step() -> bool:
-    """Return whether a host-local optimizer step or backward pass is running.
+    """Return whether an optimizer step or backward pass is running while hosts' weights differ.
 
     Optimizers such as Muon scatter their updates there, and each host must keep its own values.
     """

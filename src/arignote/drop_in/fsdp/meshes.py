@@ -1,7 +1,8 @@
 """Analyze the script's device mesh, and run `fully_shard` on a per-host mesh instead.
 
-FSDP always runs on a mesh of this host. If the script's mesh already shards within the hosts, the
-parameters are put back on it, and the script sees no difference. Otherwise they stay on the host's.
+FSDP always runs on a per-host mesh. If the script's mesh already shards within each host, the
+parameters are moved back to that mesh, and the script sees no difference. Otherwise they stay on
+the per-host mesh.
 """
 
 from __future__ import annotations

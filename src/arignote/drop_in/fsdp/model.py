@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 models: WeakKeyDictionary[Model, None] = WeakKeyDictionary()
 """All models in creation order. A model that the script dropped may linger on some workers."""
 _units: WeakValueDictionary[int, Unit] = WeakValueDictionary()
-"""By the id of a module, which the unit keeps alive through its state."""
+"""The units, keyed by module id. Each unit keeps its module alive through its FSDP state."""
 _requires_grad = attrgetter("requires_grad")
 
 
@@ -47,7 +47,7 @@ class Unit:
         self.script_hook: Callable[[Tensor], None] | None = None
         self.qsgd = qsgd
         self._unsent: Tensor | None = None
-        """Under qsgd, the sum of the passes for which the script has turned the all-reduce off."""
+        """Under qsgd, the gradients accumulated while the script has disabled the all-reduce."""
 
     def is_due(self, *, is_finalized: bool = False) -> bool:
         """Return whether the script expects this backward pass to fully synchronize gradients."""
@@ -78,7 +78,7 @@ class Unit:
             gradients.add_(self._unsent)
             self._unsent = None
         if not (has_hooks or self.is_due(is_finalized=True)):
-            # Hybrid sharding too keeps these out of `.grad` until its next all-reduce.
+            # Like hybrid sharding, keep these gradients out of `.grad` until the next all-reduce.
             self._unsent = gradients.clone()
             gradients.zero_()
             return
@@ -97,7 +97,7 @@ class Unit:
             # Hooks must see the global mean, so averaging cannot wait for the end of the pass.
             average_now(gradients, dtype)
             return
-        # If the mean does not follow at once, the script may look at `.grad` or reset it before.
+        # If averaging does not follow immediately, the script may read or reset `.grad` first.
         sets_aside = is_first and self.is_due()
         for shard in trained or self.shards:
             shard.is_new = True
@@ -127,8 +127,7 @@ class Model:
         self.has_run = False
         self.loads_seen = 0
         self.steps: list[ShardedSteps] = []
-        """One step tracker per session. Layers that are unfrozen later get an additional
-        session."""
+        """One step tracker per session. Layers that are unfrozen later get another session."""
 
     def is_due(self, *, is_finalized: bool = False) -> bool:
         """Return whether the model has new gradients that must be synchronized now."""
@@ -182,7 +181,7 @@ def install() -> None:
 
 def _set_divisor(original: Any, module: nn.Module, factor: float) -> None:
     if unit := unit_of(module):
-        # Torch must get no smaller factor instead: with one worker, it would divide twice.
+        # Apply the factor ourselves. With one worker per host, torch would divide by it twice.
         unit.divisor = factor
     else:
         original(module, factor)

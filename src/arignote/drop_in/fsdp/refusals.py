@@ -23,7 +23,7 @@ from arignote.drop_in.unsupported import ONLY_FSDP, OTHER_SHARDING, Obstacle, sh
 
 _CONTEXT = Obstacle("context parallelism", ONLY_FSDP)
 _CONTEXT_DIMENSION = re.compile("cp|sp|(context|sequence)(_parallel)?")
-"""FSDP spans such a dimension of a mesh too, so only its name tells what it is for."""
+"""Names of context-parallel mesh dimensions, which can only be recognized by their names."""
 
 
 def obstacle_to(modules: Sequence[nn.Module], layout: Layout) -> Obstacle | None:

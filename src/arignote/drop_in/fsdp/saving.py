@@ -32,7 +32,7 @@ def install() -> None:
 
 def _save(original: Any, *arguments: Any, **options: Any) -> Any:
     saved = arguments[0] if arguments else options
-    # One tensor has no name, and torch's checkpoints make such a call for each of theirs.
+    # Skip bare tensors. They have no name, and distributed checkpoints save each tensor this way.
     if not isinstance(saved, torch.Tensor):
         check(saved, original.__name__)
     return original(*arguments, **options)
@@ -58,7 +58,7 @@ def check(saved: Any, call: str) -> None:
                     if not _is_other_model(dict(found), before, after, shards):
                         _refuse(call, shard, shape)
                     others.append((before, after))
-    # Without names, one shape could be a coincidence, but not those of a whole model.
+    # Without names, one matching shape could be a coincidence, but a whole model's cannot.
     right = set().union(*map(_right_shapes, shards))
     unexplained = {shape for _, shape in found} - right
     for model in list(models):

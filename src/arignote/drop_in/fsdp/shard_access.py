@@ -23,7 +23,9 @@ from arignote.drop_in.tracking import collectives
 
 _MESH = "device_mesh"
 _NAMES = (_MESH, "to_local", dtensor.LOCAL_TENSOR, "item", "__float__")
-"""The last two give this worker's term of a norm or a sum, unless the script reduces it first."""
+"""The monitored attributes. `item` and `__float__` return only this worker's part of a norm or sum,
+unless the script reduces it first.
+"""
 _KNOWN_RIGHT = (
     "accelerate.",
     "arignote.",
@@ -56,10 +58,10 @@ class ShardAccessWatcher:
             self._undo = dtensor.watch_reads(self._names, self._ignored, self._see)
 
     def note_step(self) -> None:
-        """Count a step, and after the first few, stop the costly monitoring of `_local_tensor`.
+        """Count an optimizer step, and stop monitoring `_local_tensor` after the first few steps.
 
-        PyTorch reads it about 20 times per tensor and step. Monitoring continues if the script's
-        source mentions it.
+        Monitoring is costly, because PyTorch reads that attribute about 20 times per tensor and
+        step. It continues if the script's source mentions the attribute.
         """
         self._steps += 1
         if self._steps != _FIRST_STEPS or self._undo is None or _is_named(dtensor.LOCAL_TENSOR):

@@ -39,7 +39,7 @@ from arignote.session.record import of_process
 
 def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any) -> Any:
     """Shard one or more modules within this host. All ranks must make the first call together."""
-    patches.watch_script()  # qsgd needs none of that for DDP.
+    patches.watch_script()  # Under qsgd, only FSDP needs this tracking.
     if mesh is None:
         if not dist.is_initialized():
             dist.init_process_group()
@@ -67,7 +67,7 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
     qsgd = with_qsgd.rule_for(mesh, layout.dimension)
     _note_cost(own.size(), layout.shards)
     if type(options.get("reshard_after_forward")) is int:
-        # For a number, each host would create other process groups, and hang.
+        # With an integer, the hosts would create different process groups and hang.
         options["reshard_after_forward"] = options["reshard_after_forward"] > 1
     returned = shard_on_host(functools.partial(original, module), modules, layout, own, options)
     unit = model.add(modules, qsgd, is_hybrid=layout.is_hybrid)

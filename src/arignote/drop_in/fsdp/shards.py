@@ -28,7 +28,7 @@ class Shard:
         is_new: whether it has a gradient that bsp is yet to average.
         wire_dtype: see `gradients.wire_dtype`.
         has_mean: whether bsp has averaged its gradient since the last step.
-        earlier: that mean, while FSDP reduces a further gradient.
+        earlier: the previously averaged gradient, held here while FSDP reduces a new gradient.
     """
 
     def __init__(self, holder: Any) -> None:

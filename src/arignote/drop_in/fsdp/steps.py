@@ -38,12 +38,12 @@ def _rule() -> RuleSpec:
 def _between_hosts(text: str) -> RuleSpec:
     rule = RuleSpec(text)
     if rule.name == "bsp":
-        # No layer multiplies by a shard, so there are no sufficient factors to look for. And a
-        # thread for the overlap would get nothing to do, but would keep NCCL from FSDP in backward.
+        # No layer multiplies by a shard, so there are no sufficient factors to send. An overlap
+        # thread would have nothing to do, but would stop FSDP from using NCCL during backward.
         options = rule.options.model_dump(exclude_defaults=True)
         options |= {"factors": "off", "overlap": "off"}
         return RuleSpec("bsp:" + ",".join(f"{key}={value}" for key, value in options.items()))
-    # FSDP itself is the rule within a host.
+    # FSDP already synchronizes within a host, so use only the outer level of a two-level rule.
     return getattr(rule.options, "outer", rule)
 
 
@@ -73,7 +73,7 @@ class ShardedSteps(Steps):
         """Whether the session has seen the weights with which the running pass began."""
         self._loads = loads
         self._link = session.driver.share_link(grid.host)
-        session.engine.speed_watch = None  # It would advise shares.
+        session.engine.speed_watch = None  # It would suggest --shares, which FSDP rejects.
         # Only the peers of worker 0 record events, but all workers must end in the same way.
         can_leave = grid.host.allgather_object(session.attachment.can_leave_alone, "the start")
         session.attachment.needs_all = not all(can_leave)
@@ -84,7 +84,7 @@ class ShardedSteps(Steps):
         self._drift: ShardDrift | None = None
         self._drift_report = DriftReport()
         self._first_bytes: int | None = None
-        """The bytes that were sent before the first step, until that ends."""
+        """The byte count before the first step; None once that step's traffic is announced."""
         if session.averaging is not None:
             self._prepare_means(session.averaging)
 
@@ -116,7 +116,7 @@ class ShardedSteps(Steps):
         All ranks must call this.
         """
         replaced = self.session.replaced
-        # Within a closure, the step has judged the weights already.
+        # Inside a closure, the optimizer step has already checked for replaced weights.
         if loads != self._loads and replaced is not None and not self.session.is_updating:
             self.follow_shards()
             hosts.before_collective("the first pass after a load")

@@ -1,7 +1,7 @@
 """Hook into an FSDP script's training loop, and start synchronizing the shards that it trains.
 
 Scripts load and freeze weights after `fully_shard`, and some sharded models are never trained. So a
-session starts only at the end of a backward pass, or in a step whose closure will make that pass.
+session starts only at the end of a backward pass, or in a step whose closure will run that pass.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def _before_backward(model: Model) -> None:
 
 
 def _backward(original: Any, *arguments: Any, **options: Any) -> None:
-    # Reentrant checkpoints run passes within the script's.
+    # Reentrant activation checkpointing runs nested backward passes.
     if internals.is_in_backward():
         original(*arguments, **options)
         return
@@ -92,7 +92,7 @@ def _backward(original: Any, *arguments: Any, **options: Any) -> None:
     try:
         original(*arguments, **options)
     except BaseException:
-        # The script may go on, as after a lack of memory.
+        # The script may catch the error and continue, for example after running out of memory.
         for shard in (shard for model in models for shard in model.shards):
             shard.add_earlier()
         for qsgd in rules:
@@ -150,7 +150,7 @@ def _before_step(optimizer: Optimizer, *_: object) -> None:
             )
         unused_rule.note_training()
         return
-    # The script may have announced a further pass, and has not made it.
+    # The script may have deferred synchronization to another backward pass that never ran.
     unfinished = [model for model in models if model.reduced]
     _end_pass(_updated_by(optimizer, unfinished))
     if not with_qsgd.is_running():
@@ -169,7 +169,7 @@ def _look_for_late_adapters(optimizer: Optimizer) -> None:
         if m is not None
         for parameter in m.parameters()
     ):
-        # The general line would send the user to a DDP wrapper, which this script does not have.
+        # The generic warning would suggest a DDP wrapper, which does not apply to this script.
         of_process.has_warned = True
         hosts.say(
             f"{rule_option()} has no effect because none of the trainable parameters are managed "

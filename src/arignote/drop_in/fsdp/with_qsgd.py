@@ -3,8 +3,8 @@
 No session is created unless `auto` switches to `trickle`.
 
 a unit is reduced    start sending its gradients between hosts    link.py
-the pass has ended   they are added, and the hosts are compared   link.py, drift.py
-                     the workers choose the bits, or auto votes   auto/trial.py
+the pass has ended   add the averages, and compare the hosts      link.py, drift.py
+                     choose the bit width, or let auto vote       auto/trial.py
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Qsgd:
     """Quantizes and averages the gradients of all FSDP models, with one shared bit width.
 
     Attributes:
-        sees_end: whether the running pass is one after which `end_pass` follows at once.
+        sees_end: whether `end_pass` is certain to be called right after the current backward pass.
         has_script_hook: whether the script has given any unit an all-reduce hook.
     """
 

@@ -31,7 +31,7 @@ def prepare(given: Mapping[str, Any], worker: Identity) -> dict[str, Any]:
 
     Raises:
         UserError: the group cannot go through the master port.
-        LostWorkerError: a child did not come in time.
+        LostWorkerError: a child process did not join in time.
     """
     way = forwarding.way_of_worker()
     if way is None:
@@ -48,7 +48,7 @@ def prepare(given: Mapping[str, Any], worker: Identity) -> dict[str, Any]:
         if is_loopback_name(host) and not _means_first_host(host, way, rendezvous, worker):
             return {}
         of_run = dist.TCPStore(way.host, way.port, timeout=timeout)
-        # The hosts may know the first one by different names.
+        # The hosts may refer to the first host by different names.
         place = port if host in (way.master, way.host) else f"{host}:{port}"
         store = dist.PrefixStore(f"{way.start}/children/{place}", of_run)
         rendezvous = replace(rendezvous, store=store)

@@ -84,7 +84,7 @@ def _subgroup(
     if "nccl" not in libraries_of(backend):
         return {"backend": backend}
     nccl_order.has_own_subgroup = True
-    # It would inherit the device from the default group, and connect at once.
+    # Pass the script's device, which the subgroup would normally inherit from the default group.
     return {"backend": backend, "device_id": given.get("device_id") or gpu}
 
 

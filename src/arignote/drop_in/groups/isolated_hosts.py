@@ -68,7 +68,7 @@ def _would_hang(given: Mapping[str, Any], address: object) -> bool:
         return False
     size = _number(given, "world_size")
     if of_process.needs_wrapper:
-        # A rule joins all workers that the variables name, and needs no store for a single one.
+        # A rule waits for all WORLD_SIZE workers, but needs no store for a single worker.
         return max(size, _number({}, "world_size")) > 1
     url = given.get("init_method") or "env://"
     if given.get("store") is not None or not url.startswith(("env:", "tcp:")):

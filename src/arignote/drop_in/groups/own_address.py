@@ -35,7 +35,7 @@ def _lead_gloo_to_master() -> None:
     if len(launched) != 4 or (route := route_to(launched[2].strip("[]"))) is None:
         return
     source, name = ip_address(route[0]), interface_of(route[0])
-    # gloo takes an interface's first address, which is one of IPv4 if it has any.
+    # gloo uses an interface's first address, preferring IPv4.
     is_taken = name and (source.version == 4 or interface_addresses()[name][0] == route[0])
     if is_taken and not source.is_loopback:
         os.environ.setdefault("GLOO_SOCKET_IFNAME", name)
@@ -71,7 +71,7 @@ def master_instead(given: dict[str, Any]) -> tuple[str, str] | None:
         return None
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
         return address, port  # torchrun has the only store, since worker 0 opens none.
-    # Worker 0 opens its store at the script's port, and its own host finds that already.
+    # Worker 0 opens its store on the script's port, so only other hosts need a new address.
     return None if _is_this_host(address) or asked[0] == address else (address, asked[1])
 
 

@@ -37,7 +37,7 @@ timeout = _default_timeout
 TIMEOUT_NAME = "the timeout of init_process_group"
 _group_numbers = itertools.count()
 _stands_for_nccl = False
-"""Whether the default group has our backend, where the script has asked for NCCL alone."""
+"""Whether the default group uses Arignote's backend although the script asked for only NCCL."""
 
 
 def install() -> None:
@@ -69,7 +69,7 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
     _stands_for_nccl = False
     given = with_place_from_url(inspect.signature(original).bind(*arguments, **options).arguments)
     if children.is_helper():
-        # A worker's child has a group of its own, as that of `async_save` does.
+        # A worker's child process creates a separate group, for example for `async_save`.
         original(**given | child_groups.prepare(given, identity()))
         return
     backend = forwarded_groups.backend_of(given)
@@ -79,7 +79,7 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
         _refuse_spawned_worker()
         workers = process().groups.workers
         if not of_process.needs_wrapper:
-            # Only ARIGNOTE_CONNECT has led here, and there is no other host.
+            # This patch was installed only for ARIGNOTE_CONNECT, and there is no other host.
             original(*arguments, **options)
             return
     else:
@@ -124,8 +124,8 @@ def _prepare_nccl(workers: Any, uses_nccl: bool, *, starts: bool) -> AbstractCon
     All ranks must call this.
 
     Args:
-        starts: whether NCCL connects within `init_process_group`. Torch's first backend for it does
-            so with a `device_id`, and the second one always.
+        starts: whether NCCL connects inside `init_process_group`. `ProcessGroupNCCL` does so if it
+            is given a `device_id`, and `ProcessGroupNCCL2` always does.
     """
     from arignote.comm import nccl_setup
 
@@ -151,7 +151,7 @@ def _refuse_unknown_size(given: Mapping[str, Any]) -> None:
     url = given.get("init_method")
     has_size = given.get("world_size") not in (-1, None) or "WORLD_SIZE" in os.environ
     if not has_size and url not in (None, "env://", "mpi://"):
-        # A rendezvous handler of the script's own may know of other workers.
+        # A custom rendezvous handler may know of other workers.
         _refuse(f"{url} without a world_size", "Pass rank and world_size to init_process_group.")
 
 

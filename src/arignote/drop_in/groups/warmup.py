@@ -1,8 +1,8 @@
 """Warm up the script's process group when a module is wrapped, as DDP's constructor would.
 
-NCCL connects and allocates in its first collective. With a rule, that could be the script's first
-log, hours later and on a full GPU. But a script that never uses its group trains well with a broken
-one. So we first look for what would make NCCL hang, and whatever we find is only a warning.
+NCCL connects and allocates memory in its first collective. Under a rule, that could be the script's
+first logging call, hours later and on a full GPU. But a script that never uses its group trains
+fine with a broken group. So we first check for anything that would make NCCL hang, and only warn.
 """
 
 from __future__ import annotations
@@ -20,14 +20,15 @@ from arignote.comm.rendezvous import dist
 from arignote.drop_in.groups.forwarded_groups import library_of
 
 _AFTER_FAILURE_SECONDS = 120.0
-"""How long a worker whose collective has failed waits for the others to leave theirs. It is twice
-the time of NCCL's 34 retries of a connection, whose pauses grow by 0.1 s each."""
+"""How long a worker waits for the others after its test collective failed. This is twice the
+duration of NCCL's 34 connection retries, whose pauses grow by 0.1 s each.
+"""
 _WARNING = (
     "collective calls in the script (for example, for logging or checkpointing) may fail or hang"
 )
 
 _tried: WeakKeyDictionary[Any, set[tuple[str, ...]]] = WeakKeyDictionary()
-"""For each group, the workers' backends in its trials. CPUs and GPUs may have different ones."""
+"""The backend combinations already tested for each group. CPUs and GPUs may use different ones."""
 
 
 def try_group(group: Any, device: torch.device, comm: Communicator, what: str) -> None:

@@ -6,11 +6,11 @@
 they get the same gradient g and keep identical weights. With DDP, `qsgd` is a communication hook on
 PyTorch's own reducer, so scripts keep DDP's semantics.
 
-    sums.py       a bucket's pieces and their seeds; FSDP's units come here too
+    sums.py       splits a DDP bucket or an FSDP unit into pieces, and picks their seeds
     route.py      the messages of one piece of a bucket, within a host and between the hosts
     over_gloo.py  point-to-point messages between hosts, for CPUs with gloo
     pipeline.py   when each message starts, and why that order is safe
-    codec.py       the reference codec; fastest.py selects a Numba or Triton version
+    codec.py      the reference codec; fastest.py selects a Numba or Triton version
     step.py       how much of the step time the network causes
     choice.py     selection of the bit width, from the timings of timer.py
     decision.py   whether `auto` gains by switching to `trickle`

@@ -5,7 +5,7 @@ clearly slower. It starts with 4 bits, so a slow network never has to carry 32. 
 repeated if the wait grows, and periodically in case the network has become faster. Only the waiting
 time that the network can explain counts against a bit width (`step.py`).
 
-All workers give `BitWidthTuner` the same timings, so they change their bits in the same pass.
+All workers give `BitWidthTuner` the same timings, so they change the bit width in the same pass.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from arignote.drop_in.qsgd.step import MeasuredLink, Timing
 BITS = (4, 8, 32)
 # Only `_HARDLY` was tuned, with the GPT of benchmarks/links/train.py.
 _HARDLY = 0.01
-"""More bits may add this share of a step to the wait."""
+"""A higher bit width is accepted if it adds at most this fraction of a step to the wait."""
 _HOPELESS_SHARE = 0.5
 _HOPELESS_SECONDS = 1.0
-"""If the wait for the link exceeds both this time and that share of a step, we try no more bits."""
+"""Stop trying more bits if the network wait exceeds both this and `_HOPELESS_SHARE` of a step."""
 _CLEARLY = 0.05
-"""Two waits that differ by less than this share of a step may differ by chance."""
+"""Differences in waiting time below this fraction of a step may be noise."""
 TRIAL_PASSES = 4
 STEADY_PASSES = 32
 _WINDOWS_TO_NEXT_SURVEY = 16
@@ -35,12 +35,12 @@ class BitWidthTuner:
     """Chooses the gradient bit width from the timings of recent backward passes.
 
     Args:
-        fixed: the bits that the user has set, if any.
-        measure: a collective that measures the network. If None, any wait may be due to it.
+        fixed: the bit width that the user has set, if any.
+        measure: a collective that measures the network. If None, any wait counts as network time.
 
     Attributes:
         passes: how many passes the next timing should cover.
-        settled: the timing of the present bits; None during a survey.
+        settled: the timing at the chosen bit width; None during a survey.
     """
 
     def __init__(

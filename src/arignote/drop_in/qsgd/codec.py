@@ -4,9 +4,10 @@ A block has 64 elements, and m is their largest magnitude. An element x becomes
 
     sign(x) * m * (k / h)^2        k from 0 to h;  h = 127 for 8 bits, and 7 for 4
 
-where k is one of the two nearest levels, drawn so that the mean is x. The levels are squares,
-because Adam enlarges the errors of small elements. Zero stays zero, and a block with an inf or a
-NaN becomes NaN. The random numbers are a hash of the position, so no generator is involved.
+where k is one of the two nearest levels, drawn at random so that the expected value is x. The
+levels are spaced quadratically, because Adam amplifies the errors of small elements. Zero stays
+zero, and a block with an inf or a NaN becomes NaN. The random numbers are a hash of the position,
+so no random number generator is involved.
 
 A block becomes a row of bytes: m as a bfloat16, and then h + sign(x) * k for each element. With 4
 bits, elements j and j + 32 share a byte.
@@ -91,7 +92,8 @@ class QuantizingCodec:
         # The scale is rounded up, so that no element lies above the highest level.
         scale = ((largest.clamp(max=INFINITY) + 0xFFFF) >> 16).clamp(LEAST_SCALE, LARGEST_SCALE)
         m = _as_float(scale)
-        # A number divided by a tensor would be a product with the reciprocal.
+        # Divide by a tensor on both sides: torch computes scalar / tensor via a reciprocal, which
+        # would round differently from the other codecs.
         size = blocks.abs() * (torch.full_like(m, h * h) / m)
         size = size.masked_fill(~is_finite, 0).clamp(max=h * h)
         k = size.sqrt().floor()

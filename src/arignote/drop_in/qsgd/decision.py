@@ -1,12 +1,12 @@
 """Decide whether `trickle` would reach a given loss faster than `qsgd` with 4-bit gradients.
 
 `trickle` saves the wait for the network and the time for quantizing, but it adds an update pass
-over the weights, and it needs more steps to reach the same loss. So it pays if
+over the weights, and it needs more steps to reach the same loss. So switching is worthwhile if
 
     step / (step - saved) > 1 + EXTRA_STEPS_PER_HOST * hosts + _BY_CHANCE
     saved = wait for the network - max(update pass - quantizing, 0)
 
-The update pass is only measured if the switch would pay without it.
+The update pass is measured only if switching would be worthwhile without that cost.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ and 14% more with eight. See docs/benchmarks/loss.md."""
 _BY_CHANCE = 0.05
 """A margin for timing noise, because only a few backward passes are measured."""
 FIRST_LOOK = 2
-"""Passes on a very slow link are expensive, so `auto` first looks after this many timed ones."""
+"""Backward passes are expensive on a slow network, so `auto` first checks after this many."""
 _FAR = 4
 """`auto` decides early if the saving is this many times the break-even point, or if the transfer
 time that cannot overlap with computation exceeds that point on its own."""

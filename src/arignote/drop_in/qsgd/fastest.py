@@ -38,7 +38,7 @@ def has_kernels(device: torch.device) -> bool:
             return True
         fault = "they returned incorrect results"
     except Exception as error:
-        # Triton may be missing, lack a C compiler, or not know this GPU.
+        # Triton or a C compiler may be missing, or Triton may not support this GPU.
         last_line = str(error).strip().rpartition("\n")[2]
         fault = f"{type(error).__name__}: {last_line}"
     say = logger.info if NO_COMPILER_VARIABLE in os.environ else logger.warning

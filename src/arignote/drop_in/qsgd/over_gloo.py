@@ -30,7 +30,9 @@ _HEAD_BYTES = 1 << 20
 _AHEAD = 16
 """The number of receives posted in advance, which exceeds the usual number of buckets per pass."""
 _free_tag = int.from_bytes(b"qsgd", "big")
-"""Our tags lie apart from the script's. gloo cannot cancel a receive, so none is used again."""
+"""The next unused tag, far from any script's tags. gloo cannot cancel a receive, so tags are never
+reused.
+"""
 
 
 def connect(group: Any, peers: Sequence[int], device: torch.device) -> Channel | None:
@@ -82,7 +84,7 @@ class Channel:
         """Start sending one slice of `leaving` to each peer, and receiving into `arriving`.
 
         Args:
-            is_eager: whether the messages have heads; it must be the same for all peers.
+            is_eager: whether to send heads to receives posted in advance. All peers must agree.
         """
         group, size = self._group, self._head_bytes if is_eager else 0
         targets = [part.view(-1).view(torch.uint8) for part in arriving]
@@ -108,12 +110,12 @@ class Channel:
 class Exchange(threading.Thread):
     """A `Work`-like handle for one send to, and one receive from, each peer.
 
-    gloo's works of single messages are never complete before their `wait`, so this thread waits
-    for them. It starts no message. It is no daemon, because a daemon that returns from torch while
-    Python shuts down aborts the process.
+    gloo's point-to-point `Work` objects never complete until `wait` is called, so this thread waits
+    for them. It starts no messages. It is not a daemon thread, because a daemon that returns from
+    torch during interpreter shutdown aborts the process.
 
     Args:
-        copies: where each head belongs, and the buffer in which it arrives.
+        copies: for each message head, its destination and the buffer in which it arrives.
         earlier: the previous exchange. The group's timeout only counts from its end.
     """
 

@@ -2,18 +2,18 @@
 
 Why these collectives cannot race or deadlock:
 
-- All of them start within DDP's call of the hook, and none in a callback or a thread of ours. Their
-  order follows from the sizes of the buckets alone, and never from what has arrived. So they lie
-  between SyncBatchNorm's, the script's and DDP's own just as DDP's all-reduces would.
-- The single messages of `over_gloo.py` start in the same places, and each pair of workers matches
-  them in that order. Their thread only waits.
-- A sum whose message has arrived is decoded early, which frees its memory, but only if it needs no
-  further collective. So the workers need not agree on that, and the pass never waits for it.
-- The last call of the hook ends all sums. A worker under `join()` makes the same calls without a
-  backward pass, and DDP's all-reduce of the unused parameters follows on both.
-- With NCCL between the hosts, they all use the wrapper's own communicator, so there is no second
-  one to order. A host has a group of its own only where the link has no NCCL. Its collectives have
-  ended on the GPU before the backward pass goes on.
+- They all start inside DDP's call of the hook, never in a callback or a background thread. Their
+  order depends only on the bucket sizes, not on which messages have arrived. So they interleave
+  with the collectives of SyncBatchNorm, the script and DDP exactly as DDP's all-reduces would.
+- The point-to-point messages of `over_gloo.py` start at the same places, and each pair of workers
+  matches them in that order. Their background thread only waits.
+- A reduction whose message has arrived is decoded early to free its memory, but only if it needs no
+  further collective. The workers therefore need not agree on this, and backward never waits for it.
+- The last call of the hook finishes all reductions. A worker under `join()` makes the same calls
+  without a backward pass. In both cases, DDP's all-reduce of the unused parameters comes next.
+- With NCCL between the hosts, all collectives use the wrapper's communicator, so there is no second
+  communicator to order. Per-host groups exist only if NCCL is not used between hosts. Their
+  collectives finish on the GPU before the backward pass continues.
 """
 
 from __future__ import annotations
@@ -29,9 +29,11 @@ from arignote.base.accelerator import SideStream
 from arignote.drop_in.qsgd.route import Pause, Route, Sum
 
 _LAG = 1
-"""A sum sends its second message when this many later sums have begun. With gloo, it must then wait
-for its first message. That has usually arrived, and the later sum keeps the link busy meanwhile.
-A longer lag would leave more messages for the end of the pass, where nothing hides them."""
+"""A reduction sends its second message once this many later reductions have started. With gloo, it
+must then wait for its first message, which has usually arrived, while the later reduction keeps the
+network busy. A longer lag would leave more messages for the end of backward, where no computation
+hides them.
+"""
 
 
 class _Paused(NamedTuple):
@@ -51,9 +53,9 @@ class Pipeline:
         self._stream_of = cache(SideStream)
         self._used_streams: set[SideStream] = set()
         self._sending: deque[_Paused] = deque()
-        """The sums that will send another message over the link."""
+        """The reductions that still have to send another message between hosts."""
         self._arriving: deque[_Paused] = deque()
-        """The sums whose last message over the link has started."""
+        """The reductions whose last message between hosts is in flight."""
 
     def begin(self, summation: Sum, device: torch.device) -> None:
         """Start a reduction of gradients that are computed on the current stream."""
@@ -63,12 +65,12 @@ class Pipeline:
         self._advance(summation, stream)
         if self._has_host_group:
             stream.join()
-        # Resuming starts a collective, so a count decides, which is the same on all workers. If we
-        # asked what has arrived, two workers could start two collectives in opposite orders.
+        # Resuming starts a collective, so decide by a count that is the same on all workers.
+        # Deciding by arrivals could make two workers start two collectives in opposite orders.
         if len(self._sending) > _LAG:
             self._resume_first(self._sending)
-        # Decoding comes last, so that the link has its next message meanwhile. While a CUDA graph
-        # is being captured, nothing arrives, and to ask for it would be an error.
+        # Decode last, so that the next message is already in flight. During CUDA graph capture,
+        # nothing arrives, and polling would be an error.
         if not accelerator.is_capturing(device):
             while self._arriving and _can_end_early(self._arriving[0]):
                 self._resume_first(self._arriving)

@@ -23,14 +23,14 @@ class QsgdReporter:
     total_bytes = 0.0
     """The bytes that this host has sent for all models, excluding sparse gradients."""
     _models = 0
-    """The messages only name a model if there are several."""
+    """The number of models. Messages include a model's name only if there are several."""
 
     def __init__(self, name: str, choice: BitWidthTuner, hosts: int, *, prints: bool) -> None:
         QsgdReporter._models += 1
         self.name = name
         self.obstacle: str | None = None
         self.sent_bytes = 0.0
-        """What a host sends in the running pass, without padding; infinite if that is unknown."""
+        """The bytes that a host sends in this backward pass, without padding; inf if unknown."""
         self._choice = choice
         self._copies = 2 * (hosts - 1) / hosts
         self._prints = prints

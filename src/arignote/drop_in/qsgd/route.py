@@ -1,17 +1,17 @@
 """A hierarchical all-reduce for quantized gradients that sends only one copy from each host.
 
-The vector is cut into *lanes*, as many as the smallest host has workers. Worker i of each host
-carries lane i over the link. With one worker on each host, only the middle stages remain.
+The vector is cut into slices (*lanes*), as many as the smallest host has workers. Worker i of each
+host sends lane i over the network. With one worker per host, only the middle stages remain.
 
-    within a host       all-to-all, and sum: worker i has the host's sum of lane i, unrounded
-    between the hosts   from three hosts on: all-to-all, and sum: each host has a part of the lane
-    between the hosts   all-gather: worker i has the rounded lane i of all hosts
+    within a host       all-to-all, and sum: worker i has the host's sum of lane i, unquantized
+    between the hosts   with 3+ hosts, all-to-all, and sum: each host has a part of the lane
+    between the hosts   all-gather: worker i has the quantized lane i of all hosts
     within a host       all-gather: each worker has all messages, and decodes them
 
-Each stage is an all-to-all in which a worker sends nothing to most others. So it needs no group of
-its own, and supports any group of the script. Between the hosts, a worker sends nothing to itself.
-On CPUs under gloo, single messages replace the all-to-alls between the hosts (`over_gloo.py`).
-Through the master port, Arignote's backend is used instead of NCCL, and its `swap` replaces them.
+Each stage is an all-to-all in which most of the sizes are zero, so it needs no extra process group
+and works with any of the script's groups. Between the hosts, a worker sends nothing to itself. On
+CPUs with gloo, point-to-point messages replace the all-to-alls between the hosts (`over_gloo.py`).
+If traffic goes through the master port, the `swap` method of Arignote's backend replaces them.
 """
 
 from __future__ import annotations
@@ -32,16 +32,17 @@ class Pause(Enum):
     """The next stage of a reduction that is waiting for a message between hosts."""
 
     WILL_SEND_AGAIN = auto()
-    """The sum will send a second message over the link."""
+    """The reduction will send a second message between hosts."""
     WILL_GATHER = auto()
-    """The sum will end with a collective within the host."""
+    """The reduction will end with a collective within the host."""
     WILL_END_ALONE = auto()
-    """The sum needs no further collective, so each worker may end it at a time of its own."""
+    """The reduction needs no further collective, so each worker may finish it at any time."""
 
 
 Sum = Iterator[tuple[Pause, Any]]
-"""A sum in progress. Whenever it has started a message over the link, it yields what it will do
-next, and torch's `Work` for that message."""
+"""A reduction in progress. Each time it starts a message between hosts, it yields its next stage
+and the `Work` handle of that message.
+"""
 _Stages = Generator[tuple[Pause, Any], None, Tensor]
 """A part of a `Sum`, which returns the messages that have arrived."""
 
@@ -79,7 +80,7 @@ class Route:
         being chosen."""
         self._is_connected = False
         self._channel: over_gloo.Channel | None = None
-        """The workers agree before their first message whether `over_gloo` suits."""
+        """The point-to-point channel, if the workers agreed to use `over_gloo.py`."""
 
     def all_reduce_(self, values: Tensor) -> Sum:
         """Sum `values` in place with a single unquantized all-reduce, as DDP does."""
@@ -103,7 +104,7 @@ class Route:
         self, values: Tensor, rows: int, code: GradientCodec, seed: Callable[[], int]
     ) -> _Stages:
         """Exchange this worker's encoded slice with the other host, and return both messages."""
-        # Both messages lie where `decode` reads them, in the order of the ranks, so none is copied.
+        # Put both messages in rank order in the tensor that `decode` reads, to avoid a copy.
         shape = 2, rows, code.row_bytes // code.dtype.itemsize
         pair = torch.empty(shape, dtype=code.dtype, device=values.device)
         own, theirs = pair[self._place], pair[1 - self._place]
@@ -125,7 +126,7 @@ class Route:
         stage = self._scatter(message.view(self.hosts, part_rows, width), Pause.WILL_SEND_AGAIN)
         del message
         summands = yield from stage
-        # All-gather: each host rounds the sum of its part again, and sends it to all others.
+        # All-gather: each host quantizes the sum of its part again, and sends it to all others.
         message = code.encode(_decoded(code, summands), part_rows, seed())
         stage = self._scatter(message.expand(self.hosts, -1, -1), self._last_pause)
         del message, summands
@@ -149,7 +150,7 @@ class Route:
         return Pause.WILL_GATHER if self._has_neighbors else Pause.WILL_END_ALONE
 
     def _own_lane(self, values: Tensor, lane_rows: int) -> Tensor:
-        """Return this host's unquantized sum of the slice that this worker sends between hosts."""
+        """Sum this worker's slice of `values` across its host's workers, without quantization."""
         if not self._has_neighbors:
             return values
         exact = ExactCodec(values.dtype)

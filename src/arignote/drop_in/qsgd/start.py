@@ -14,8 +14,9 @@ from arignote.base.checksums import checksum_of
 from arignote.base.internals.reducer import averaged_parameters
 
 _MESSAGES = 12
-"""We aim at this many messages to each other host in a pass. The last one should be small, because
-no computation hides it. But each one takes time, and may wait for the link's latency."""
+"""The target number of messages to each other host per backward pass. The last message should be
+small, because no computation hides it, but every message adds overhead and latency.
+"""
 _LEAST_MB = 0.25
 _MB_OF_DDP = 25
 
@@ -29,7 +30,7 @@ def bucket_megabytes(module: nn.Module, hosts: int) -> float | None:
 
 def cap_for(megabytes: float, hosts: int) -> float | None:
     """Return the `bucket_cap_mb` for gradients of this total size, or None for DDP's default."""
-    # From three hosts on, a bucket takes two messages, one after the other.
+    # With three or more hosts, each bucket needs two consecutive messages.
     size = max(megabytes / _MESSAGES, _LEAST_MB) * (2 if hosts > 2 else 1)
     return size if size < _MB_OF_DDP else None
 
@@ -37,7 +38,7 @@ def cap_for(megabytes: float, hosts: int) -> float | None:
 def differing(tensors: Sequence[Tensor], group: Any) -> list[Tensor]:
     """Return the tensors that differ between the ranks of `group`. All ranks must call this.
 
-    Seeded or pretrained tensors are equal already, and a slow link would need minutes for them.
+    Seeded or pretrained tensors are already equal, and could take minutes on a slow network.
     """
     if not tensors:
         return []

@@ -1,8 +1,8 @@
 """A model of step time, used to choose the bit width and the rule, and to estimate the speedup.
 
     step = computing + wait
-    wait = coding + link + the rest
-    link <= what the link's rate and round trip explain
+    wait = coding (encoding and decoding) + link (the network) + the rest
+    link <= the delay that the measured bandwidth and latency can explain
 
 Busy cores delay the messages too, and neither fewer bits nor `trickle` help against that.
 """
@@ -17,7 +17,7 @@ _MARGIN = 3
 _ROUND_TRIPS = 12
 """A pass may wait for one round trip for each of its buckets."""
 _LEAST_SECONDS = 0.004
-"""A round trip or a message that is shorter than this may only be the work of our own threads."""
+"""Round trips and transfers shorter than this may be just the overhead of Arignote's threads."""
 
 
 class MeasuredLink(NamedTuple):
@@ -26,8 +26,7 @@ class MeasuredLink(NamedTuple):
     bytes_per_second: float
     round_trip_seconds: float
     noise_seconds: float = 0.0
-    """The delay that busy CPU cores add to a round trip. Shorter waits are not due to the
-    network."""
+    """The delay that busy CPU cores add to a round trip. Shorter waits are ignored."""
 
     def explains(self, sent_bytes: float) -> float:
         """Return the longest wait that the network can cause when a host sends `sent_bytes`."""
@@ -42,7 +41,7 @@ class Timing(NamedTuple):
     """The duration of a typical training step and its parts, in seconds."""
 
     wait: float
-    """The time for which the exchange holds up the computation. On a CPU, coding does so too."""
+    """How long communication blocks computation. On a CPU, this includes `coding`."""
     step: float
     coding: float = 0.0
     """The part of `wait` in which a CPU encodes and decodes."""
@@ -50,7 +49,7 @@ class Timing(NamedTuple):
     explained: float = math.inf
     """The longest wait that the link can cause."""
     overlap: float = 0.0
-    """The work from the first bucket of a pass to its end, during which messages can travel."""
+    """The compute time from the first bucket to the end of backward, which can hide transfers."""
     transfer: float = 0.0
     """The time for `sent_bytes` at the link's measured rate; 0 if either is unknown."""
 

@@ -13,7 +13,7 @@ from arignote.drop_in.qsgd.route import Route
 from arignote.drop_in.qsgd.timer import Timer
 
 _PIECE_ELEMENTS = 1 << 23
-"""A bucket may hold the whole model, so we code it in pieces, which bounds the temporaries."""
+"""A bucket may hold the whole model, so it is encoded in pieces to limit temporary memory."""
 
 
 class Sums:
@@ -32,7 +32,7 @@ class Sums:
         """Start summing `gradients` over the workers in place."""
         route, device = self._route, gradients.device
         code = codec_for(bits, gradients.dtype, device)
-        # Unless the hosts have groups, nothing is faster than the backend's own all-reduce.
+        # Without quantization or per-host groups, the backend's all-reduce is the fastest option.
         is_plain = isinstance(code, ExactCodec) and route.host_group is None
         if is_plain or gradients.is_sparse or not gradients.numel():
             self._pipeline.begin(route.all_reduce_(gradients), device)

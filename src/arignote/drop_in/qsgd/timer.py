@@ -97,7 +97,7 @@ class Timer:
         """Return the median timing of the recorded backward passes. All ranks must call this.
 
         The result is the same on all workers. Passes that a file transfer disturbed on any worker
-            are dropped. If too few remain, they are kept for the next call, and the result is None.
+        are dropped. If too few remain, they are kept for the next call, and the result is None.
         """
         rows = []
         for begun, waits, codings, sent_bytes, is_disturbed in self._passes:
@@ -105,7 +105,7 @@ class Timer:
             step = self._seconds([(begun, waits[-1][1])])
             link = max(wait - self._seconds(codings), 0.0)
             overlap = self._seconds([(waits[0][0], waits[-1][1])]) - link
-            # The longest overlap of any worker counts, so it enters the minimum negated.
+            # Negate the overlap, so that the minimum selects the longest overlap of any worker.
             rows.append(_DISTURBED if is_disturbed else [wait, step, link, sent_bytes, -overlap])
         seconds = torch.tensor(rows, dtype=torch.float32, device=self._device)
         # Take the minimum, because only the slowest worker waits for nothing but the network.

@@ -15,7 +15,7 @@ from arignote.drop_in.qsgd import codec
 OPTIONS = {"enable_fp_fusion": False}
 """Fused multiply-adds would make the results differ from the CPU codec's."""
 _ROWS = tl.constexpr(16)
-"""The number of blocks that one Triton program codes."""
+"""The number of blocks that one Triton program processes."""
 _BLOCK = tl.constexpr(codec.BLOCK)
 _HALF = tl.constexpr(codec.BLOCK // 2)
 _SCALE_BYTES = tl.constexpr(codec.SCALE_BYTES)
@@ -29,7 +29,7 @@ _MIXER_0, _MIXER_1, _MIXER_2 = map(tl.constexpr, codec.MIXERS)
 class TritonCodec(codec.QuantizingCodec):
     """A gradient quantization codec for GPU tensors, whose kernels run on the current stream.
 
-    The kernels only know float32, so torch converts gradients of other dtypes.
+    The kernels only support float32, so torch converts gradients of other dtypes.
     """
 
     def encode(self, values: Tensor, rows: int, seed: int, out: Tensor | None = None) -> Tensor:

@@ -1,7 +1,7 @@
 """Split DataLoader batches according to `--shares`, and match each forward pass to its batch.
 
-All full steps of an epoch have the same counts. So we need not know how far a script or its
-framework reads ahead, unless the epoch ends with a short step.
+All full batches of an epoch are split the same way. So it does not matter how far a script or its
+framework prefetches, unless the epoch ends with an incomplete batch.
 """
 
 from __future__ import annotations
@@ -63,15 +63,15 @@ class Iteration:
         self._ahead: deque[Counts] = deque()
         self._counts: Counts = ()
         self._rows = 0
-        """The rows of all tensors of the last batch, if they are its samples."""
+        """The last batch's size if it equals the first dimension of all its tensors; else 0."""
         self._iterator: Callable[[], object] = lambda: None
         self.unused = 0
-        """The batches since the last forward pass."""
+        """The number of batches fetched since the last forward pass."""
         self.has_ended = False
         self.shapes: list[torch.Size] = []
         """The shapes of the tensors in the last batch."""
         self.epoch: Epoch | None = None
-        """None if we cannot divide this loader."""
+        """The epoch of this iteration, or None if this loader's batches cannot be split."""
         self._steps = global_batches(loader.batch_sampler, loaders.workers)
         if name := _own_sampler(loader):
             self.epoch = loaders.division.begin_epoch(
@@ -217,8 +217,8 @@ class Loaders:
     """Tracks all DataLoader iterations in this process for uneven batch sizes (`--shares`).
 
     Attributes:
-        loop: the sessions weigh gradients by its batch.
-        batches: how often a divided loader was read.
+        loop: the loop whose current batch determines the sessions' gradient weights.
+        batches: the number of reads from loaders whose batches are split.
     """
 
     def __init__(self, division: Division) -> None:
@@ -226,7 +226,7 @@ class Loaders:
         self.rank = process().groups.workers.rank
         self.workers = process().groups.workers.size
         self._modules: weakref.WeakKeyDictionary[nn.Module, bool] = weakref.WeakKeyDictionary()
-        """Those whose mode tells whether a loop trains, and whether each has trained."""
+        """The modules whose train/eval mode is monitored, mapped to whether each has trained."""
         self.histories: weakref.WeakKeyDictionary[Any, _History] = weakref.WeakKeyDictionary()
         self.loop = Loop()
         self.batches = 0
@@ -236,7 +236,7 @@ class Loaders:
         self._trained: list[Iteration] = []
         """The iterations used by the last forward pass, and by the last backward pass."""
         self.hold = internals.Change(self._install).hold
-        """Loaders are followed for as long as a session holds this."""
+        """Patches the data loaders until every handle that it returned has been removed."""
 
     def _install(self) -> Callable[[], None]:
         patches = patches_of_loaders(lambda loader: Iteration(self, loader))
@@ -323,7 +323,7 @@ class Loaders:
             raise refusal(*_OWN_BATCHES)
         batches = list(found.values())
         if batches[0].epoch.own_sampler:
-            # No divided loader is running, so all inputs weigh as they do without shares.
+            # No split loader is running, so the inputs are weighted as without `--shares`.
             return batches[0]
         if not all(weigh_alike(batch.info.counts, batches[0].info.counts) for batch in batches):
             advice = "give both loaders the same batch size and drop_last=True"

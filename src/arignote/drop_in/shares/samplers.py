@@ -14,7 +14,7 @@ from torch.utils.data import BatchSampler, DistributedSampler
 from arignote.session.samplers import kind_of
 
 _DISTRIBUTED = ("DistributedSampler", "DistributedSamplerWrapper")
-"""These classes of torch and Lightning deal out one order of the samples to the workers in turn."""
+"""Torch and Lightning samplers that assign one shared sample order to the workers round-robin."""
 
 
 @dataclass(frozen=True)
@@ -22,16 +22,16 @@ class GlobalBatches:
     """The global batches formed by combining the batch samplers of all workers."""
 
     draw: Callable[[], Iterator[list[Any]]]
-    """It yields the indices of each step of a new epoch."""
+    """Starts a new epoch and yields the sample indices of each global batch."""
     size: int
-    """The samples of a full step."""
+    """The number of samples in a full global batch."""
 
 
 def global_batches(batch_sampler: Any, workers: int) -> GlobalBatches | None:
     """Return the global batches for `batch_sampler`, or None if the sampler is not supported."""
     kind = kind_of(batch_sampler)
     if kind == "SkipBatchSampler":
-        # Accelerate resumes with it.
+        # Accelerate uses this sampler to resume in the middle of an epoch.
         whole = global_batches(batch_sampler.batch_sampler, workers)
         if whole is None:
             return None
@@ -54,7 +54,7 @@ def _is_distributed(sampler: Any, workers: int) -> bool:
 
 def _has_equal_shards(shard: Any, workers: int) -> bool:
     is_even = shard.even_batches or shard.drop_last
-    # With such a sampler, each worker's shard is cut from another order.
+    # With a DistributedSampler inside, each worker would shard a different sample order.
     is_divided_twice = isinstance(getattr(shard.batch_sampler, "sampler", None), DistributedSampler)
     has_size = shard.batch_size is not None
     return is_even and has_size and not is_divided_twice and shard.num_processes == workers

@@ -27,14 +27,14 @@ class WeightedSteps:
         loaders = loaders_for(weighting.division)
         self._loaders = loaders
         self._found: Batch | UserError | None = None
-        """What the last forward pass has worked on. It is an error only if that pass trains."""
+        """The last forward pass's batch, or an error to raise if a backward pass follows."""
         self._refused_at = -1
         self._full: tuple[int, ...] = ()
         self._samples = 0.0
         self._all_samples = 0.0
         """The sample counts of the backward passes since the rule's last step."""
         self.knows_samples = True
-        """False for the batches of a script's own sampler, each of which weighs as one sample."""
+        """False with a custom batch sampler, whose batches each count as one sample."""
         self.close = loaders.hold().remove
         loaders.add_module(module)
         trainer.weigh_tokens(lambda inputs: loaders.batch_for(inputs).info.share or 1.0)
@@ -43,7 +43,7 @@ class WeightedSteps:
         """Identify the batch of a forward pass. Any error is deferred to the backward pass."""
         loaders = self._loaders
         if self._refused_at == loaders.batches:
-            # One backward pass may follow this forward pass and the refused one.
+            # Keep the error, since one backward pass may cover this and the rejected forward pass.
             return
         try:
             self._found = loaders.batch_for(inputs)
@@ -58,7 +58,7 @@ class WeightedSteps:
         """Set the gradient weight and count the samples at the start of a backward pass.
 
         Raises:
-            UserError: its batch is not one that we have divided.
+            UserError: the pass's batch cannot be identified or was not split correctly.
         """
         batch = self._found or self._loaders.batch_for(())
         if isinstance(batch, UserError):

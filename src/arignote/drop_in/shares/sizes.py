@@ -2,10 +2,10 @@
 
 Gloo would abort or leave a part of the tensor unwritten, and NCCL may hang.
 
-The check must not wait where the call does not: two workers may each begin to receive before they
-send. So the first worker at a call leaves its size in the group's store, and goes on. A later one
-that has another size stops before it makes the call. Only in a gather or a sum of all workers do
-they wait for each other's sizes, which is quicker, and gives all of them the error.
+The check must not block if the call does not, because two workers may each post a receive before
+they send. So the first worker to reach a call writes its size to the group's store and continues. A
+later worker with a different size stops before making the call. Only in a gather or all-reduce over
+all workers do they exchange sizes directly, which is faster and gives every worker the error.
 """
 
 from __future__ import annotations
@@ -26,8 +26,9 @@ from arignote.session import changed_batches
 
 _WAITING = ("all_gather", "all_gather_into_tensor", "all_gather_single", "all_reduce", "gather")
 _KEYS = 1024
-"""A channel reuses its keys, so the store does not grow. A worker that is this many calls behind
-another one is not checked. No measurement has set the number; it only bounds the memory."""
+"""The number of store keys that a channel cycles through, so that the store does not grow. A worker
+that is this many calls behind another worker is not checked. The value is not tuned.
+"""
 _REFUSAL = "arignote/sizes/refusal"
 
 
@@ -37,7 +38,7 @@ class Claim(NamedTuple):
     shape: Sequence[int]
     nbytes: int
     batch: int
-    """The samples of its batches; 0 unless shares have changed them."""
+    """The worker's batch size; 0 unless `--shares` has changed it."""
 
 
 class Channel:
@@ -55,7 +56,7 @@ class Channel:
         try:
             found = store.compare_set(key, self._stored.get(key, ""), json.dumps([self.calls, own]))
         except RuntimeError:
-            # The worker that had the store has ended, which the others need not mind.
+            # The worker that hosted the store has exited, which is harmless for the others.
             self.is_in_order = False
             return own
         self._stored[key] = found.decode()
@@ -65,7 +66,7 @@ class Channel:
 
 _channels: weakref.WeakKeyDictionary[Any, dict[str, Channel]] = weakref.WeakKeyDictionary()
 _inside: set[int] = set()
-"""The threads that are within a call, which may be built from others."""
+"""The ids of threads that are inside a checked call, so that nested calls are skipped."""
 
 
 @internals.not_compiled

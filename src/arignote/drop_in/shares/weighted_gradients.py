@@ -109,7 +109,7 @@ def _begin(ddp: Any, *, is_new: bool) -> WeightedGradients | None:
         _refuse(
             "uses torch.compile with the Python reducer", "keep optimize_ddp at its default value"
         )
-    # These accumulate some gradients where no hook of ours lasts.
+    # These options accumulate some gradients in places that the hooks do not reach.
     if reducer.delays_all_reduce(ddp) or ddp.mixed_precision is not None:
         _refuse(
             "passes mixed_precision or delay_all_reduce_named_params to DDP", "remove that argument"
@@ -121,7 +121,7 @@ def _begin(ddp: Any, *, is_new: bool) -> WeightedGradients | None:
 
 
 def _before_forward(ddp: Any, inputs: Any) -> None:
-    # A copy of a wrapper has come through no constructor.
+    # A copied wrapper did not run the constructor, so set it up here.
     weighted = _of_wrapper.get(ddp) or _begin(ddp, is_new=False)
     if reducer.has_joined(ddp):
         _refuse("uses join()", "give all workers the same number of batches")

@@ -1,7 +1,7 @@
 """Print the global batch size once, within the first steps.
 
 Each worker counts the samples that it loads between optimizer steps and sends the counts to worker
-0, because a script may give each worker a different batch size. Nobody waits for these notes.
+0, because a script may give each worker a different batch size. These messages never block.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class BatchCounter:
         if not (self._steps and (is_complete or is_last_chance or self._steps >= _LAST_STEP)):
             return ""
         self.is_pending = False
-        # Compare the same steps of all workers, even if the last notes have not arrived.
+        # Compare the same steps of all workers, even if the last messages have not arrived.
         steps = min(map(len, filter(None, counts)), default=0)
         usual = [median_low([*filter(None, own[:steps])] or [0]) for own in counts if own]
         return describe(usual, hosts, self._recipe)

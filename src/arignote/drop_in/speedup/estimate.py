@@ -21,11 +21,11 @@ from arignote.drop_in.qsgd.decision import trickle_pays
 from arignote.drop_in.qsgd.step import Timing
 
 _COSTLY = 0.1
-"""A cause is named if it takes this share of a step."""
+"""A bottleneck is reported if it takes at least this fraction of a step."""
 _ASSUMED_BATCH = 16
-"""If the batch is unknown, the advised shares divide this many samples for each worker."""
+"""The per-worker batch size assumed when suggesting `--shares`, if the real size is unknown."""
 _NEARLY = 1.03
-"""We advise the simplest shares with which a step takes at most this many times the least time."""
+"""Suggest the simplest shares whose step time is within this factor of the optimum."""
 
 
 class StepReport(NamedTuple):
@@ -33,19 +33,19 @@ class StepReport(NamedTuple):
 
     step: float
     exchange: float = 0.0
-    """The part that the rule takes."""
+    """The time spent in the synchronization rule."""
     link: float = 0.0
     """The part of `exchange` that is spent waiting for the network."""
     script: float = 0.0
-    """The part that the script's own collectives take."""
+    """The time spent in the script's own collectives."""
     weight: float = 1.0
-    """The size of this worker's batch; only its ratio to those of the others counts."""
+    """The size of this worker's batch; only its ratio to the other workers' sizes matters."""
     batch: int = 0
     samples: int = 0
-    """The samples of one batch and of a whole step, if all workers had this one's loader; or 0."""
+    """The global samples per batch and per step, extrapolated from this worker; 0 if unknown."""
     gpu_bytes: int = 0
     gpu_capacity: int = 0
-    """The most memory that torch has held on this worker's GPU, and all that it has; or 0."""
+    """The peak memory that torch held on this worker's GPU, and its capacity; 0 if unknown."""
 
     @property
     def waiting_share(self) -> float:
@@ -87,7 +87,7 @@ def verdict(
     """Return a message with the estimated speedup and, if there is one, the main bottleneck.
 
     Args:
-        callers: the modules that call the optimizer's step, which show the framework.
+        callers: the modules that call the optimizer's step, used to identify the framework.
     """
     advice = wording.longer_steps(callers, is_sharded=not remedies.takes_shares)
     cause = _cause(reports, hosts, remedies, advice)

@@ -54,10 +54,10 @@ class Progress:
         self._steps = 0
         self._learning_rate: float | None = None
         self._samples_each = 0
-        """The samples of all workers in a step; 0 until a window has counted them."""
+        """The global batch size; 0 until a timing window has measured it."""
         self._waiting_share = 0.0
         self._last: dict[str, Any] = {"step": 0, "samples_done": 0}
-        """The fields of the last event `step`."""
+        """The fields of the last `step` event."""
         self._seconds = dict.fromkeys(PHASES, 0.0)
         self._last_time = time.monotonic()
         self._has_ended = False
@@ -109,7 +109,7 @@ class Progress:
             self._begin()
         self._seconds["comm"] += seconds * self._waiting_share
         self._seconds["calc"] += seconds * (1 - self._waiting_share)
-        # The steps before the first window had as many samples as those in it.
+        # Assume that the steps before the first timing window had the same batch size.
         before = self._last["samples_done"] or self._last["step"] * self._samples_each
         samples = steps * self._samples_each
         self._last = {

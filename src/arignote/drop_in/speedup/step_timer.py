@@ -49,9 +49,9 @@ T = TypeVar("T")
 Kind = Literal["exchange", "script"]
 _WINDOW = 8
 _LONGEST_PAUSE = 256
-"""At most this many steps lie between two windows."""
+"""The maximum number of steps between two timing windows."""
 _LEAST_SECONDS = 3.0
-"""A shorter training says little, and nobody minds its speed."""
+"""Do not print an estimate until training has run for this long."""
 _UNUSUAL = 2.5
 """A step that takes this many times the median has probably had an evaluation or a checkpoint."""
 _NO_STEPS = StepReport(step=-1.0)
@@ -69,7 +69,7 @@ class Source:
     time that was spent waiting for the network."""
     is_training: Callable[[], bool] = lambda: True
     unsettled_steps: int = 0
-    """The steps that the rule still needs for its choice."""
+    """The number of steps to skip while the rule is still tuning itself."""
 
 
 @dataclass
@@ -89,8 +89,9 @@ class Meter:
     """Times this process's training steps for the speedup estimate, across models and rules.
 
     Attributes:
-        is_timing: whether the running step lies in a window. Other steps cost next to nothing.
-        on_window: on worker 0, it gets each worker's report of a window, and each one's host.
+        is_timing: whether the current step is being timed. Other steps have almost no overhead.
+        on_window: called on worker 0 with each worker's report for a window, and each worker's
+            host.
         batch_counter: finds the global batch size, without waiting for the rule's choice.
     """
 
@@ -123,10 +124,10 @@ class Meter:
         self._next_window: float = 0
         self._steps: list[_Step] = []
         self._windows: list[tuple[int, list[_Step]]] = []
-        """Those whose times the GPU may not have reached, each with the number of its last step."""
+        """Finished windows whose GPU events may be pending, each with its last step number."""
         self._totals: list[StepReport] = []
         self._covered = 0
-        """The steps for which the `_totals` of the workers stand."""
+        """The number of steps that `_totals` represents."""
 
     def begin(self, source: Source) -> None:
         """Restart the measurements with a new `source`. All ranks must call this."""
@@ -172,7 +173,7 @@ class Meter:
         """Call `run()`, one of the script's collectives, and record its duration as overhead."""
         has_work = collective.name == ISEND or not (collective.blocks or collective.is_functional)
         if has_work and not self._times_waits:
-            # Our own threads wait often, so we patch only for a script that needs it.
+            # Arignote's threads wait often, so patch the waits only if the script needs it.
             self._times_waits = True
             patch_of_waits(partial(self.timed, "script")).hold()
         return self.timed("script", run)

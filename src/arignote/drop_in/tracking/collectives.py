@@ -48,18 +48,19 @@ _WRAPPERS = (
 _ADVICE = accelerate.ADVICE | lightning.ADVICE
 _COSTLY = 0.1
 _STEPS_IN_A_ROW = 8
-"""After so many steps that each had a collective, we take it that all steps have one. This is an
-estimate; `gathers_in_every_step` in tests/drop_in/ddp/user_scripts/apart.py must reach it."""
+"""After this many consecutive steps with a collective, assume that every step has one. This is a
+heuristic; `gathers_in_every_step` in tests/drop_in/ddp/user_scripts/apart.py must reach it.
+"""
 _PLACES_NAMED = 3
 
 progress: Progress | None = None
-"""None until several workers train a module."""
+"""The workers' progress tracker; None until several workers train a module."""
 divided_updates: DividedUpdates | None = None
-"""None until several workers train a module under a rule that exchanges weights."""
+"""The sharded-optimizer check; None until several workers use a rule that exchanges weights."""
 stalls: StallWatch | None = None
-"""None unless the run has several hosts."""
+"""The stall watchdog; None unless the run has several hosts."""
 groups_of_fsdp: set[Any] = set()
-"""FSDP's groups within this host. Their collectives are not reported to the other hosts."""
+"""Internal process groups for FSDP and ZeRO, whose collectives are not tracked as progress."""
 around_all: Callable[[Collective, Callable[[], Any]], Any] | None = None
 """Under FSDP, a wrapper that runs each collective that involves all workers."""
 observer: Callable[[Collective], None] | None = None
@@ -67,7 +68,7 @@ observer: Callable[[Collective], None] | None = None
 timed: Callable[[Collective, Callable[[], Any]], Any] | None = None
 """A wrapper that times each collective, under the rules that estimate their speedup."""
 _is_inside = False
-"""Whether the main thread is within a collective, which may be built from others."""
+"""Whether the main thread is inside a collective, so that nested calls are skipped."""
 _of_all = threading.local()
 _rule_scope = threading.local()
 _measured = threading.local()
@@ -103,7 +104,10 @@ class Waits:
         self._begun = 0.0
 
     def note(self, place: CallSite, seconds: float, *, is_timed: bool = True) -> None:
-        """Record a collective's duration; `is_timed` is false if the wait happens later."""
+        """Record how long one of the script's collectives took.
+
+        `is_timed` is false for a non-blocking call, whose duration leaves out the actual wait.
+        """
         self.total_seconds += seconds
         if not self.is_watching:
             return
@@ -133,7 +137,7 @@ class Waits:
             self._has_reported = True
             seconds = time.perf_counter() - self._begun
             is_cheap = not self._has_untimed and sum(self._seconds.values()) < _COSTLY * seconds
-            # A user who has named the rule may be trying it for a slower link.
+            # A user who chose the rule explicitly may be testing it for a slower network.
             if not (is_cheap and rule_names.has_handed_over()):
                 logger.warning(self._line(seconds))
 
@@ -189,7 +193,7 @@ def within_rule() -> Iterator[None]:
 
 
 def is_within_rule() -> bool:
-    """Return whether this thread is inside an `within_rule()` block."""
+    """Return whether this thread is inside a `within_rule()` block."""
     return getattr(_rule_scope, "is_inside", False)
 
 
@@ -237,7 +241,7 @@ def _follow(collective: Collective, run: Callable[[], Any]) -> Any:
         return run()
     if divided_updates is None or getattr(_measured, "is_inside", False):
         return _call_in_order(progress, collective, run)
-    # A collective of objects has no tensors, so we measure those from which it is built.
+    # Object collectives have no tensors, so measure the nested tensor collectives instead.
     _measured.is_inside = _measure(progress, divided_updates, collective)
     try:
         return _call_in_order(progress, collective, run)
@@ -248,7 +252,7 @@ def _follow(collective: Collective, run: Callable[[], Any]) -> Any:
 def _measure(progress: Progress, divided: DividedUpdates, collective: Collective) -> bool:
     """Record how much data a collective sends, and return whether it was measured."""
     size = _size_of(collective.group, progress)
-    # The sender counts a single transfer, in the `isend` from which torch builds the others.
+    # Count point-to-point transfers once, in the sender's `isend`, on which torch builds the rest.
     if (collective.is_among_some and collective.name != ISEND) or size < 2:
         return False
     payload = payload_of(collective, size)
@@ -257,7 +261,7 @@ def _measure(progress: Progress, divided: DividedUpdates, collective: Collective
     place = partial(_place_text, collective.name)
     is_main = threading.current_thread() is threading.main_thread()
     if size == progress.workers and not collective.is_among_some:
-        # The calls of other threads fall into an update only by chance.
+        # Calls from other threads overlap with an optimizer step only by chance.
         if is_main or (payload.is_sum and internals.is_in_backward()):
             divided.note(collective.name, payload, place)
     elif (is_main or internals.is_in_backward()) and _crosses_link(collective.group, progress.comm):
@@ -272,7 +276,7 @@ def _measure(progress: Progress, divided: DividedUpdates, collective: Collective
 def _size_of(group: Any, progress: Progress) -> int:
     if group is None:
         return progress.workers
-    # A worker that is no member of a group only has a placeholder.
+    # A worker that is not a member of the group only has a placeholder.
     return group.size() if isinstance(group, torch.distributed.ProcessGroup) else 0
 
 
@@ -286,7 +290,7 @@ def _crosses_link(group: Any, comm: Communicator) -> bool:
 
 def _call_in_order(progress: Progress, collective: Collective, run: Callable[[], Any]) -> Any:
     global _is_inside
-    # Other threads, and that of a GPU's backward pass, have no fixed order with the steps.
+    # Other threads, including the GPU's backward thread, have no fixed order relative to steps.
     is_ordered = threading.current_thread() is threading.main_thread()
     if _is_inside or not is_ordered or internals.is_in_backward():
         return run()
@@ -312,7 +316,7 @@ def _call(progress: Progress, collective: Collective, run: Callable[[], Any]) ->
     progress.before_collective(str(place), blocks=collective.blocks)
     begun = time.perf_counter()
     if place.name == SAVE:
-        # A group for saves may have a longer timeout than the default group, which is ours.
+        # A checkpoint group may have a longer timeout than the default group, whose timeout we use.
         is_default = group in (None, torch.distributed.group.WORLD)
         with nullcontext() if is_default else progress.without_deadline(progress.comm):
             progress.wait_for_all_to_save(str(place))

@@ -48,7 +48,7 @@ class Optimizers:
         self._stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         """The optimizers in `_strangers` that have stepped since the last forward pass."""
         self.has_strangers = False
-        """Whether any such optimizer has stepped since the last forward pass."""
+        """Whether any optimizer in `_strangers` has stepped since the last forward pass."""
 
     def offer(self, optimizer: Optimizer) -> None:
         """Start tracking `optimizer` if it holds any of the module's parameters."""
@@ -78,7 +78,7 @@ class Optimizers:
         self._stepped.add(optimizer)
         self._strangers[optimizer] = self._strangers.get(optimizer, 0) + 1
         if not self._optimizers:
-            # What the script copies afterward is a step, and must not count as loaded weights.
+            # The script's copy to the model is part of the step, and must not count as a load.
             session.weights.before_update(None, runs_rule=False)
 
     def adopt_masters(self) -> Iterator[int]:

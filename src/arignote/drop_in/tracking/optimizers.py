@@ -44,7 +44,7 @@ created: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary(
 reducers: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
 """The reducers that are offered each optimizer and notified of its steps.
 
-The rules of modules that share an optimizer run in this order, so all workers must have the same.
+Modules that share an optimizer run their rules in this order, so it must match on all workers.
 """
 _has_stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
@@ -69,8 +69,8 @@ def _offer(optimizer: Optimizer) -> None:
     if sharding.hosts_differ and any(
         is_sharded(parameter) and parameter.requires_grad for parameter in parameters
     ):
-        # A Trainer may have got a model that was sharded already. Adapters that it does not shard
-        # get no rule.
+        # A Trainer may have been given an already sharded model. Adapters that it does not shard
+        # are not synchronized by the rule.
         trainer.count_tokens_alone()
     for steps in open_steps():
         steps.optimizers.offer(optimizer)
@@ -82,7 +82,7 @@ def _before_step(optimizer: Optimizer, *_: object) -> None:
         return
     if optimizer not in _has_stepped:
         _has_stepped.add(optimizer)
-        # It may be a copy, or may have got other parameters since it was created.
+        # The optimizer may be a copy, or may have gained parameters since it was created.
         _offer(optimizer)
         if any(
             is_sharded(parameter)

@@ -6,7 +6,7 @@ Worker i of each host holds the same partition. These workers are called *peers*
 average their gradients once per step, before DeepSpeed checks for overflow and clips, so all hosts
 make the same update. Only ZeRO uses the per-host group; everything else sees all workers.
 
-    zero.Init, an engine     get the group of the host                    engines.py, hosts.py
+    zero.Init, an engine     get a per-host process group                 engines.py, hosts.py
     unsupported features     use plain DeepSpeed, and fail if trained     compatibility.py
     a broadcast of weights   reaches the hosts whose checksums differ     weights.py
     the optimizer's step     first averages the gradients, in pieces      mean.py, pieces.py

@@ -1,6 +1,6 @@
 """Check whether a DeepSpeed configuration is supported when ZeRO runs within each host.
 
-Each `of_*` function returns a description of an unsupported feature, or an empty string.
+Each `unsupported_*` function returns a description of an unsupported feature, or an empty string.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ _OF_INIT = """
     config_dict_or_path dtype tensor_overrides
 """
 _SWITCHES = {"compile": "deepcompile", "tensor_parallel": "autotp_size"}
-"""The setting that turns a section on, unless that is `enabled`."""
+"""The key that enables a config section, for sections where it is not `enabled`."""
 _FEATURES = {
     "hpz|zero_quantized|zeropp|zero_param_parallel": "ZeRO++",
     "mics": "MiCS",
@@ -76,7 +76,7 @@ _FEATURES = {
     "sequence_|data_parallel_size": "sequence parallelism",
     "expert_parallel": "expert parallelism",
 }
-"""The usual name of what a setting turns on."""
+"""Maps patterns of setting names to the common names of the features that they enable."""
 
 
 def unsupported_in_run() -> str:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from arignote.drop_in.zero.with_trickle import Trickling
 
 _RARELY = 256
-"""From this step on, the weights are compared once in so many steps."""
+"""The largest interval, in steps, between two comparisons."""
 _ELEMENTS = 16
 """A sample has at most this many elements of each tensor."""
 _COMMON_ELEMENTS = 4096
@@ -51,7 +51,7 @@ class Drift:
     def _take(
         self, module: nn.Module, trickling: Trickling | None
     ) -> tuple[Layout, Reading] | None:
-        # Plain DeepSpeed too has a copy of each frozen weight that it does not partition.
+        # Skip unpartitioned frozen weights, which plain DeepSpeed also replicates without syncing.
         parts = {
             name: sample(part, _ELEMENTS)
             for name, weight in module.named_parameters()

@@ -33,7 +33,7 @@ _obstacles: WeakKeyDictionary[Any, Obstacle] = WeakKeyDictionary()
 _means: WeakKeyDictionary[Any, Mean] = WeakKeyDictionary()
 """The synchronizer of each supported engine. A ZeRO optimizer with partitions is also a key."""
 _building: list[bool] = []
-"""While an engine is being built, whether it stays within the hosts."""
+"""For each engine under construction, whether it is partitioned within each host."""
 
 
 def _trickle() -> str:
@@ -91,7 +91,7 @@ def build(original: Callable[..., None], engine: Any, /, *arguments: Any, **opti
     # Without our launcher, a host may have no other way to get the files.
     keeps_own_files = engine.use_node_local_storage() and not has_our_launcher()
     if 0 not in hosts.grid().own and not keeps_own_files:
-        # On unequal hosts, stage 0 may partition its master weights over all workers.
+        # If worker counts differ by host, stage 0 may partition master weights over all workers.
         deepspeed.save_no_copies(engine, has_own_partition=not is_within)
 
 
@@ -143,7 +143,7 @@ def _prepare(*, has_zero: bool) -> None:
 
 
 def _forget_replaced(module: Any) -> None:
-    """Release the engines that a new engine replaces, before the new engine allocates memory."""
+    """Release old DeepSpeed engines for `module` before its new engine allocates memory."""
     if hosts.trained_engines:
         gc.collect()
     for engine in list(hosts.trained_engines):
@@ -247,7 +247,7 @@ def _all_reduce(original: Callable[..., None], engine: Any, gradients: Any, *mor
 def _place_model(original: Callable[..., None], engine: Any, model: Any) -> None:
     """Set up the engine's model, and then copy the first host's ZeRO-3 partitions to all hosts.
 
-    A host's only worker gathers partitions without a copy, so it may have modified them.
+    A host with one worker gathers partitions without copying, so they may have been modified.
     """
     original(engine, model)
     parts = [deepspeed.stored_part(one) for one in model.parameters() if deepspeed.group_of(one)]

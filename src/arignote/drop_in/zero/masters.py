@@ -57,7 +57,7 @@ class Masters(Replica):
     tensors between steps.
 
     Attributes:
-        optimizer: a stand-in that only holds the parameter groups and the state. With Adam's
+        optimizer: a placeholder that only holds the parameter groups and the state. With Adam's
             moments, the rule can reconstruct an update without keeping a copy of the weights.
     """
 
@@ -77,7 +77,7 @@ class Masters(Replica):
         self.detach()
 
     def attach(self) -> list[Tensor]:
-        """Create and return per-parameter views of the master weights; refresh hyperparameters."""
+        """Return new per-parameter views of the master weights, and refresh the hyperparameters."""
         inner = self._zero.optimizer
         groups = [{"amsgrad": False, **group, "params": []} for group in inner.param_groups]
         flats = deepspeed_masters.flat_tensors(self._zero)

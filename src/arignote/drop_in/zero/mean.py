@@ -38,7 +38,7 @@ class Mean:
     """Synchronizes a DeepSpeed engine's gradients or weights across hosts once per step.
 
     Args:
-        rule: `trickle` with its options, which then replaces the mean. `auto` may set it later.
+        rule: `trickle` and its options, or "" to average gradients. `auto` may switch it later.
     """
 
     def __init__(self, engine: Any, rule: str) -> None:
@@ -126,8 +126,8 @@ class Mean:
     def shared_overflow(self, overflow: bool) -> bool:
         """Return the overflow flag, combined across hosts if `trickle` is running in fp16.
 
-        All ranks must call this. Without it, the hosts' learning rate schedules would diverge, and
-            a script that calls a collective only after a skipped step would hang.
+        All ranks must call this. Without a shared flag, the hosts' learning rate schedules would
+        diverge, and a script that calls a collective only after a skipped step would hang.
         """
         if not (self._rule and self._engine.fp16_enabled()):
             return overflow
@@ -142,7 +142,7 @@ class Mean:
         """Clear the gradient partitions if the optimizer has detected an overflow.
 
         Quantization spreads a NaN over its block, which may include padding and unused parameters.
-            Nothing overwrites those elements, so every later step would overflow too.
+        Nothing overwrites those elements, so every later step would overflow too.
         """
         if self._engine.optimizer.overflow:
             deepspeed.Partitions(self._engine.optimizer).clear()
@@ -206,13 +206,13 @@ class Mean:
         if self._is_partitioned:
             route = Route(grid.peers, list(map(str, range(len(grid.ranks)))))
         else:
-            # NCCL finds the fast way within a host itself.
+            # NCCL already finds the fastest path within a host.
             has_nccl = f"{device.type}:nccl" in dist.get_backend_config()
             within = None if has_nccl or len(grid.ranks) == workers.size else grid.host
             route = Route(dist.group.WORLD, [peer.host for peer in workers.peers], within)
         name = f"DeepSpeed({type(self._engine.module).__name__})"
         least, prints = minimum_over(dist.group.WORLD), workers.rank == 0
-        # The measurement sends more than many steps of LoRA do, and fixed bits do not need it.
+        # A fixed bit width needs no network measurement, which sends more than many LoRA steps do.
         choice = BitWidthTuner(self._bits, None if self._bits else trial.measure_link)
         self._driver = driver = Driver(name, route, device, choice, least, prints=prints)
         driver.warm_up()
@@ -221,7 +221,10 @@ class Mean:
             self._candidate = Candidate(self._engine, driver, self._switch, lambda: self._has_read)
 
     def _count_step(self) -> None:
-        """Count a training step. ZeRO fires optimizer hooks once per group, so they overcount."""
+        """Count one training step for the speedup estimate and the event log.
+
+        Optimizer hooks cannot do this, because ZeRO calls them once per parameter group.
+        """
         if self._has_begun and not self._rule:
             self._driver.estimate_speedup(takes_shares=False)
         meter().after_step(self)

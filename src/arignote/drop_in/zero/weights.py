@@ -1,9 +1,10 @@
 """Extend DeepSpeed's weight broadcasts to all hosts when ZeRO runs within each host.
 
-DeepSpeed broadcasts them over the group that partitions them: in an engine's constructor, under
-`zero.Init` and its `Module.apply`, and at the end of `GatheredParameters`. Under plain DeepSpeed
-that group has all workers. So before each such broadcast, the source gives the weights to its
-peers. Every save makes these broadcasts too, so the peers first compare checksums.
+DeepSpeed broadcasts weights over the group that partitions them: in an engine's constructor, under
+`zero.Init` and its `Module.apply`, and at the end of `GatheredParameters`. In plain DeepSpeed that
+group contains all workers. So before each such broadcast, the source sends the weights to its
+*peers*, the same local rank on the other hosts. Every save makes these broadcasts too, so the peers
+first compare checksums.
 
 Under `trickle` the checksums always differ, so only what the source has modified is sent.
 """
@@ -54,7 +55,7 @@ def take_from_(source: int, tensors: Sequence[Tensor], device: torch.device) -> 
     if not tensors:
         return
     peers = hosts.grid().peers
-    # The first tensor says on which device the group compares; the others may be offloaded.
+    # The dummy first tensor selects the device for the comparison; the others may be offloaded.
     for tensor in differing([torch.zeros(1, device=device), *tensors], peers):
         staged = tensor.to(device)
         dist.broadcast(staged, source, peers)

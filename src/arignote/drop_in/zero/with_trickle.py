@@ -45,7 +45,7 @@ class Trickling:
     """
 
     can_leave_alone = True
-    """See `Attachment`, whose part in ending a run this class also plays."""
+    """Matches `Attachment.can_leave_alone`, because shutdown treats this class as an attachment."""
 
     def __init__(self, engine: Any, text: str) -> None:
         self.engine = weakref.ref(engine)
@@ -144,7 +144,7 @@ class Trickling:
 def end_replaced(module: torch.nn.Module) -> None:
     """Stop `trickle` for engines that were dropped, or that a new engine for `module` replaces.
 
-    All ranks must call this. Garbage is collected at different times on each, so they vote.
+    All ranks must call this. They vote, because garbage collection runs at different times.
     """
     running: list[Trickling] = list(process().rules_without_session)
     own = [hosts.is_replaced(trickling.engine(), module) for trickling in running]
