@@ -135,7 +135,7 @@ def run_name(settings: Any) -> str:
 
 
 def _run_folder(given: dict[str, Any]) -> tuple[Path | None, bool]:
-    """Return the run directory (or None if it was not specified) and whether to resume the run."""
+    """Return the run directory (None for a new run without `--out`) and whether to resume."""
     from arignote.launch.run_folder import newest_step
 
     asked, out = given["resume"], given["out"]

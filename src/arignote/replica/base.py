@@ -112,7 +112,7 @@ class Replica(ABC):
         _ = self.parameters  # Replicas that copy do so on first use.
 
     def publish_parameters(self) -> None:
-        """Copy the flat `parameters` vectors back into the model."""
+        """Copy the flat `parameters` and `buffers` back into the model, unless they are stale."""
 
     @contextmanager
     def editing(self, vector: int, part: slice) -> Iterator[torch.Tensor]:

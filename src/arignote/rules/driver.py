@@ -139,6 +139,6 @@ class Driver:
         return self._across_hosts._meet(replica)
 
     def free(self) -> None:
-        """Free a finished rule's tensors, since the script may keep a reference to the rule."""
+        """Free a finished rule's state, since the script may keep a reference to the rule."""
         for name in vars(self._rule).keys() - {"options", "recorder", "steps"}:
             delattr(self._rule, name)

@@ -85,7 +85,7 @@ class Averaging:
     def average(
         self, loop: Loop, batch: BatchInfo, *, terms: int, late: LateGradients | None = None
     ) -> None:
-        """Average the gradients and buffers across workers. All ranks must call this.
+        """Average the gradients (and buffers, if enabled) across workers. All ranks must call this.
 
         Args:
             terms: the number of weighted loss terms in the backward pass.

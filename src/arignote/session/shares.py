@@ -190,7 +190,9 @@ _division: Division | None = None
 
 
 def division_for(rule: Rule, *, is_new: bool = True) -> Division | None:
-    """Return the batch-splitting state for a session that uses `rule`, or None without `--shares`.
+    """Return the batch-splitting state for a session that uses `rule`.
+
+    Return None without `--shares`, or with a single worker.
 
     Raises:
         UserError: the shares do not suit the workers or the rule.
@@ -204,7 +206,9 @@ def division_for(rule: Rule, *, is_new: bool = True) -> Division | None:
 
 
 def division_among(comm: Communicator, *, is_new: bool) -> Division | None:
-    """Return the batch-splitting state that all modules use, or None without `--shares`.
+    """Return the batch-splitting state that all modules use.
+
+    Return None without `--shares`, or with a single worker.
 
     Args:
         is_new: whether a new module starts training, as opposed to a module switching rules.

@@ -1,6 +1,7 @@
 """Patch the places where PyTorch assumes that a backend is Gloo or is written in C++.
 
-The patches are active while an Arignote process group exists, and do not affect other backends.
+The patches are active while an Arignote process group exists, and do not change the behavior of
+other backends. Before torch 2.14, two kernels are also registered permanently.
 """
 
 from __future__ import annotations

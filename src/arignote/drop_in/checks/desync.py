@@ -55,7 +55,8 @@ _SAVE_ADVICE = (
 class Progress:
     """Tracks how far each worker's script has run, and detects workers that are out of sync.
 
-    One instance covers all modules of the process. `comm` must not be used for anything else.
+    One instance covers all modules of the process. `comm` must be separate from the rules'
+    communicators, but other checks share it.
 
     Attributes:
         module_numbers: yields module ids. All workers must draw them in the same order.

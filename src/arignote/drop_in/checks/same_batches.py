@@ -136,7 +136,7 @@ class InputCheck:
 
 
 def first_equal_pair(checksums: Sequence[Sequence[int]]) -> tuple[int, int] | None:
-    """Return the first two ranks whose input checksums match and vary over time, or None."""
+    """Return the first two ranks with equal and sufficiently varied input checksums, or None."""
     for rank, own in enumerate(checksums):
         if len(set(own)) >= _LEAST_DISTINCT and (first := checksums.index(own)) != rank:
             return first, rank

@@ -127,7 +127,7 @@ class Contents:
         self._add_prefix(sys.prefix)
 
     def _add_prefix(self, prefix: str) -> None:
-        """Add the executables and libraries of a virtual environment or conda environment."""
+        """Add the directories of a virtual environment or conda environment."""
         prefix = self.reach(prefix)
         names: list[str] = []
         if Path(prefix, "conda-meta").is_dir():
