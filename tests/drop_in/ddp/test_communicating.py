@@ -25,7 +25,7 @@ DIVIDED = {
 UNSURE = ("sums_a_tenth", "sums_as_much_as_a_division", "averages_in_bytes", "averages_by_sends")
 HEAVY = {
     "averages": r"4.1 kB per step, mostly in all_reduce \(communicating.py:\d+\)\. The rule "
-    r"cannot .* only the 4.4 kB of gradients\. .* remove them",
+    r"cannot .* only applies to the 4.4 kB of gradients\. .* remove them",
     "averages_and_then_divides": "all_reduce",
     "scatters_sums_and_gathers": "all_reduce",
     "gathers_gradients": "all_gather",

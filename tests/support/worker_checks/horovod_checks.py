@@ -171,7 +171,11 @@ def test_wrong_arguments_leave_later_operations_alone() -> None:
         (TypeError, "expected a tensor, but got float", lambda: hvd.allreduce(1.0)),
         (TypeError, "expected a tensor, but got list", lambda: hvd.broadcast([1], 0)),
         (TypeError, "or None, but got 3", lambda: hvd.allgather(x, name=3)),
-        (TypeError, "scale factor '2'", lambda: hvd.allreduce(x, prescale_factor="2")),
+        (
+            TypeError,
+            "scale factor must be a number, but got '2'",
+            lambda: hvd.allreduce(x, prescale_factor="2"),
+        ),
         (TypeError, "integer", lambda: hvd.broadcast(x, 0.0)),
         (ValueError, "is not supported", lambda: hvd.allreduce(x.to_sparse())),
         (ValueError, "is not supported", lambda: hvd.allreduce(x.bool())),

@@ -85,8 +85,8 @@ for rule in ("bsp", "trickle:one_in=15,delay=1", "local-sgd:period=4"):
     for other in (torch.float16, torch.float32):
         trained = check(rule, other, attaches=attaches)
 if attaches:
-    assert "cannot hold the tensor subclass" in error_of(arignote.save, "saved", model=trained)
+    assert "cannot save the tensor subclass" in error_of(arignote.save, "saved", model=trained)
 opaque = nn.Linear(4, 2)
 opaque.register_buffer("packed", Packed(b"codes"))
 start = arignote.attach if attaches else DistributedDataParallel
-assert "tensor subclass Packed, whose values" in error_of(start, opaque)
+assert "tensor subclass Packed, so Arignote cannot compare" in error_of(start, opaque)
