@@ -91,7 +91,7 @@ class LoopEvents:
             self._losses[kind] = total + loss, count + 1
 
     def step(self, *, now: bool = False) -> None:
-        """Log a `step` event if there is a new step and the event is due or forced by `now`."""
+        """Log the latest step, if it is new, when an event is due. Set `now` to log it early."""
         if self._has_stepped("step"):
             if self._last["step"][0] == self._steps_before > 0 and not self._last["step"][1]:
                 self._count_earlier_samples()

@@ -60,7 +60,7 @@ def formula(version):
     if is_first:
         patches += [
             (weight_decay, "rate_of", lambda *_: 0.0),
-            (origins, "_is_known", lambda _: False),
+            (origins, "is_known", lambda _: False),
         ]
     with ExitStack() as stack:
         for one in patches:

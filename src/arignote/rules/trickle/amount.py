@@ -150,7 +150,7 @@ def harm(amount: Amount) -> float:
 def densest(
     senders: int, step_seconds: float, bytes_for: Callable[[int], int], *, is_on_gpus: bool
 ) -> int:
-    """Return the lowest compression ratio that helps the loss and is fast enough to process."""
+    """Return the lowest useful compression ratio whose messages can be processed within a step."""
     rate = _GPU_BYTES_PER_SECOND if is_on_gpus else _CPU_BYTES_PER_SECOND
     helpful = (one_in for one_in in LADDER if 2 * DENSE // senders <= one_in < DENSE)
     in_time = (one_in for one_in in helpful if senders * bytes_for(one_in) <= rate * step_seconds)

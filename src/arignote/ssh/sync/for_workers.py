@@ -335,7 +335,7 @@ class ForWorkers(FolderRequests):
             self._service.contents.preserve(old.content_id, copies=in_place)
 
     def _withdraw(self, path: str) -> None:
-        """Cancel deletion announcements for a rewritten path. The caller must hold the lock."""
+        """Cancel the pending deletion of a file that was written again. Requires the lock."""
         deletions = self._endpoint.deletions
         if deletions and deletions.announcements_for(path):
             self._endpoint.refresh([""] if self._endpoint.watch.why_unwatched else [])
