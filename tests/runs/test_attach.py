@@ -147,6 +147,26 @@ def test_worker_0_reads_the_terminal_and_ctrl_c_reaches_all(mpi_cli: Any, wait_u
 
 
 @pytest.mark.slow
+def test_a_terminal_shows_the_error_of_worker_0_once(cli: Any) -> None:
+    (cli.folder / "fails.py").write_text(
+        "import arignote\nif arignote.rank() == 0:\n    raise ValueError('no good')\n"
+        "arignote.barrier()\n"
+    )
+    pid, terminal = pty.fork()
+    if not pid:
+        os.chdir(cli.folder)
+        command = [sys.executable, "-m", "arignote", "run", "-n", "2", "fails.py"]
+        os.execve(sys.executable, command, cli.environment)
+    shown = b""
+    with suppress(OSError):  # Linux raises EIO once every process has closed the terminal.
+        while text := os.read(terminal, 1024):
+            shown += text
+    os.close(terminal)
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 1
+    assert shown.count(b"ValueError: no good") == 1, shown
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("status", "code"), [("0", 2), ("3", 3)])
 def test_a_worker_that_leaves_its_loop_early_is_named(cli: Any, status: str, code: int) -> None:
     ended = cli(*RUN_ENDLESS[2:], "leaves", status, code=code)

@@ -22,7 +22,7 @@ from types import TracebackType
 
 from pydantic import BaseModel, ConfigDict
 
-from arignote.base import control, own_stderr, rule_names
+from arignote.base import control, internals, own_stderr, rule_names
 from arignote.base.errors import (
     ArignoteError,
     ForeignError,
@@ -223,7 +223,7 @@ def write_report(report: FailureReport) -> None:
 def report_and_exit(error: BaseException, rank: int) -> None:
     """Report `error` and end this process at once, so that no other worker waits for it."""
     report = describe(error, rank)
-    of_script = own_stderr.of_script()
+    of_script = internals.stderr_of_script()
     # torch.distributed's excepthook collects what is written, and would print it later.
     sys.stderr = sys.__stderr__ or sys.stderr
     try:

@@ -17,16 +17,13 @@ from arignote.base.log import on_own_line
 
 PREFIX = "[arignote rank "
 """Starts each line of the copy, so that the launcher can drop lines that `tee` passes on to it."""
+_launcher_streams: list[TextIO] = []
+"""The streams other than file descriptors 1 and 2 whose output reaches the launcher's user."""
 
 
-def of_script() -> TextIO:
-    """Return the script's `sys.stderr`, even while torch's excepthook has swapped in a buffer."""
-    stream, frame = sys.stderr, sys._getframe().f_back
-    while frame is not None:
-        if frame.f_code.co_name == "_distributed_excepthook":
-            stream = frame.f_locals.get("old_stderr", stream)
-        frame = frame.f_back
-    return stream
+def add_launcher_stream(stream: TextIO) -> None:
+    """Keep the copy out of `stream`, which writes directly to the launcher's own output."""
+    _launcher_streams.append(stream)
 
 
 def copy(text: str, rank: int, stream: TextIO, *, skips_stderr: bool = False) -> None:
@@ -42,13 +39,16 @@ def copy(text: str, rank: int, stream: TextIO, *, skips_stderr: bool = False) ->
         for descriptor in (1, 2):
             if (skips_stderr and descriptor == 2) or not _is_redirected(descriptor):
                 stack.enter_context(_muted(descriptor))
+        for direct in _launcher_streams:
+            if not direct.closed:
+                stack.enter_context(_muted(direct.fileno()))
         stream.write(on_own_line(lines))
         _flush(stream)
 
 
 def _flush(stream: TextIO) -> None:
     # A script's logger may also write to the original streams, which have buffers of their own.
-    for one in filter(None, (stream, sys.__stdout__, sys.__stderr__)):
+    for one in filter(None, (stream, sys.__stdout__, sys.__stderr__, *_launcher_streams)):
         with suppress(Exception):
             one.flush()
 

@@ -7,7 +7,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from arignote.base import control
+from arignote.base import control, own_stderr
 
 _STREAMS = {"stdout": 1, "stderr": 2}
 
@@ -32,4 +32,6 @@ def take_terminal() -> None:
         with suppress(OSError):
             terminal = os.open(here / name, os.O_WRONLY | os.O_NOCTTY)
             getattr(sys, name).flush()
-            setattr(sys, name, os.fdopen(terminal, "w", buffering=1, errors="backslashreplace"))
+            stream = os.fdopen(terminal, "w", buffering=1, errors="backslashreplace")
+            own_stderr.add_launcher_stream(stream)
+            setattr(sys, name, stream)

@@ -20,7 +20,7 @@ from typing import IO, Any
 import cloudpickle
 
 import arignote
-from arignote.base import failure
+from arignote.base import failure, own_stderr
 from arignote.base.errors import UserError
 
 CALL = "call"
@@ -77,6 +77,7 @@ def work(shared: str) -> None:
     # MPI's launchers forward only whole lines, which would hold back progress bars.
     for name in STREAMS:
         stream = (folder / name).open("a", buffering=1, encoding="utf-8", errors="backslashreplace")
+        own_stderr.add_launcher_stream(stream)
         setattr(sys, name, stream)
     # All workers join now, so that none waits for a worker that returns without having joined.
     rank, pid = arignote.rank(), os.getpid()

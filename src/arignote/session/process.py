@@ -248,7 +248,7 @@ class Process:
         """Replace `sys.excepthook` to report an uncaught exception and end all workers."""
         if self._size != 1 and os.getpid() == self.pid:
             failure.report_and_exit(error.with_traceback(trace), self._rank)
-        report, of_script = failure.describe(error, 0), own_stderr.of_script()
+        report, of_script = failure.describe(error, 0), internals.stderr_of_script()
         # torch.distributed's excepthook redirects stderr to a buffer, printed only if we return.
         sys.stderr = sys.__stderr__ or sys.stderr
         if of_script is not sys.stderr:

@@ -35,6 +35,7 @@ from arignote.base.internals.patches import (
     patch_of_excepthook,
     patch_of_exit,
     patch_of_immediate_exit,
+    stderr_of_script,
 )
 from arignote.base.internals.tensors import (
     ALL_GATHER_METHOD,
@@ -103,6 +104,7 @@ __all__ = [
     "require",
     "share_gpu_memory",
     "sparse_parts",
+    "stderr_of_script",
     "tensor_without_memory",
     "tree_flatten",
     "tree_leaves",

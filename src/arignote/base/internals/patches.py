@@ -8,7 +8,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TextIO
 
 from arignote.base.internals import registry
 from arignote.base.internals.compiler import not_compiled
@@ -112,6 +112,16 @@ def patch_of_backward(around: Callable[..., None]) -> Patch:
 def patch_of_excepthook(around: Callable[..., None]) -> Patch:
     """Return a patch that routes `sys.excepthook` through `around(original, ...)`."""
     return Patch(lambda: sys, "excepthook", lambda original: functools.partial(around, original))
+
+
+def stderr_of_script() -> TextIO:
+    """Return the script's `sys.stderr`, even while torch's excepthook has swapped in a buffer."""
+    stream, frame = sys.stderr, sys._getframe().f_back
+    while frame is not None:
+        if frame.f_code.co_name == "_distributed_excepthook":
+            stream = frame.f_locals.get("old_stderr", stream)
+        frame = frame.f_back
+    return stream
 
 
 def patch_of_exit(replacement: Callable[..., NoReturn]) -> Patch:
