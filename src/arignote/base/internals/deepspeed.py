@@ -20,6 +20,14 @@ from arignote.base.lazy import torch
 Around = Callable[..., Any]
 """A wrapper that is called as `around(original, *args, **kwargs)` instead of a function."""
 
+# The private methods that other modules pass to `replace`.
+CONFIGURE_DISTRIBUTED_MODEL = "DeepSpeedEngine._configure_distributed_model"
+REDUCE_NON_EXPERT_GRADIENTS = "DeepSpeedEngine._reduce_non_expert_gradients"
+LOAD_ZERO_CHECKPOINT = "DeepSpeedEngine._load_zero_checkpoint"
+STAGE_2_UPDATE_SCALE = "DeepSpeedZeroOptimizer._update_scale"
+STAGE_3_UPDATE_SCALE = "DeepSpeedZeroOptimizer_Stage3._update_scale"
+STAGE_3_PRE_STEP = "DeepSpeedZeroOptimizer_Stage3._pre_step"
+
 ENGINE_MODULE = "deepspeed.runtime.engine"
 _STAGE_2 = "runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer"
 _STAGE_3 = "runtime.zero.stage3:DeepSpeedZeroOptimizer_Stage3"
@@ -29,10 +37,10 @@ _PATCHED = {
         "DeepSpeedEngine.__init__",
         "DeepSpeedEngine.backward",
         "DeepSpeedEngine.step",
-        "DeepSpeedEngine._configure_distributed_model",
-        "DeepSpeedEngine._reduce_non_expert_gradients",
+        CONFIGURE_DISTRIBUTED_MODEL,
+        REDUCE_NON_EXPERT_GRADIENTS,
         "DeepSpeedEngine.load_module_state_dict",
-        "DeepSpeedEngine._load_zero_checkpoint",
+        LOAD_ZERO_CHECKPOINT,
     ),
     "runtime.pipe.engine": ("PipelineEngine.train_batch",),
     "runtime.zero.partition_parameters": (
@@ -44,13 +52,13 @@ _PATCHED = {
     "runtime.zero.stage_1_and_2": (
         "DeepSpeedZeroOptimizer.overlapping_partition_gradients_reduce_epilogue",
         "DeepSpeedZeroOptimizer.step",
-        "DeepSpeedZeroOptimizer._update_scale",
+        STAGE_2_UPDATE_SCALE,
     ),
     "runtime.zero.stage3": (
         "DeepSpeedZeroOptimizer_Stage3.overlapping_partition_gradients_reduce_epilogue",
         "DeepSpeedZeroOptimizer_Stage3.step",
-        "DeepSpeedZeroOptimizer_Stage3._pre_step",
-        "DeepSpeedZeroOptimizer_Stage3._update_scale",
+        STAGE_3_PRE_STEP,
+        STAGE_3_UPDATE_SCALE,
         "DeepSpeedZeroOptimizer_Stage3.get_fp32_grad_for_param",
     ),
     "utils.groups": (

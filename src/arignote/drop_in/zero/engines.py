@@ -188,22 +188,22 @@ def _serve(engine: Any) -> None:
 @functools.cache
 def _install() -> None:
     weights.install()
-    deepspeed.replace("DeepSpeedEngine._configure_distributed_model", _place_model)
-    deepspeed.replace("DeepSpeedEngine._reduce_non_expert_gradients", _all_reduce)
+    deepspeed.replace(deepspeed.CONFIGURE_DISTRIBUTED_MODEL, _place_model)
+    deepspeed.replace(deepspeed.REDUCE_NON_EXPERT_GRADIENTS, _all_reduce)
     deepspeed.replace("DeepSpeedEngine.load_module_state_dict", _load_module)
-    deepspeed.replace("DeepSpeedEngine._load_zero_checkpoint", _load_partitions)
+    deepspeed.replace(deepspeed.LOAD_ZERO_CHECKPOINT, _load_partitions)
     stage_2, stage_3 = "DeepSpeedZeroOptimizer", "DeepSpeedZeroOptimizer_Stage3"
     for method, when, call in (
         (f"{stage_2}.overlapping_partition_gradients_reduce_epilogue", _after, Mean.after_backward),
         (f"{stage_3}.overlapping_partition_gradients_reduce_epilogue", _after, Mean.after_backward),
-        (f"{stage_3}._pre_step", _after, Mean.before_step),
+        (deepspeed.STAGE_3_PRE_STEP, _after, Mean.before_step),
         (f"{stage_3}.get_fp32_grad_for_param", _before, Mean.before_reading),
     ):
         deepspeed.replace(method, functools.partial(when, call))
     deepspeed.replace(f"{stage_2}.step", _step_of_stage_2)
     deepspeed.replace(f"{stage_3}.step", _step)
-    for stage in (stage_2, stage_3):
-        deepspeed.replace(f"{stage}._update_scale", _update_scale)
+    deepspeed.replace(deepspeed.STAGE_2_UPDATE_SCALE, _update_scale)
+    deepspeed.replace(deepspeed.STAGE_3_UPDATE_SCALE, _update_scale)
 
 
 def _step(original: Callable[..., Any], zero: Any, *more: Any, **named: Any) -> Any:
