@@ -45,3 +45,10 @@ def test_an_error_of_other_code_keeps_the_traceback_of_its_process():
 )
 def test_unknown(got, message):
     assert errors.unknown("rule", got, ["easgd", "bsp", "asgd"]) == message
+
+
+def test_a_huge_value_is_abbreviated_but_a_long_message_is_not():
+    long = "a long message " * 200
+    assert errors.as_last_line(long) == f"arignote: error: {long}"
+    shown = errors.as_last_line(f"got {'x' * 100_000} instead of a number")
+    assert shown == f"arignote: error: got {'x' * 100}...{'x' * 100} instead of a number"

@@ -321,7 +321,9 @@ def test_any_command_line_ends_with_at_most_one_line_of_error(sandbox: Path) -> 
         if problem:
             line = shlex.join(word if len(word) < 400 else word[:40] + "..." for word in words)
             found.append(f"--- {SEED}-{number}: {line}\n{name}: {content[:400]!r}\n{problem}")
-    assert not found, f"{len(found)} of {CASES} cases:\n" + "\n".join(found)
+    # A surrogate in the message would crash pytest-xdist, and end the whole test run.
+    report = "\n".join(found).encode(errors="backslashreplace").decode()
+    assert not report, f"{len(found)} of {CASES} cases:\n{report}"
     assert codes.count(0) > CASES / 10, "the cases are too wild to get far"
 
 

@@ -18,8 +18,12 @@ A message says what we got, what is allowed and what to do, in one line.
 from __future__ import annotations
 
 import difflib
+import re
 import sys
 from collections.abc import Iterable, Sequence
+
+_HUGE_WORD = re.compile(r"\S{1000,}")
+"""A quoted value that is far too long to be a name, and would scroll the error out of view."""
 
 
 class ArignoteError(RuntimeError):
@@ -136,7 +140,8 @@ def as_last_line(message: str) -> str:
     if message.startswith("arignote:"):
         return message
     escaped = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in message)
-    return f"arignote: error: {escaped}"
+    shown = _HUGE_WORD.sub(lambda word: f"{word[0][:100]}...{word[0][-100:]}", escaped)
+    return f"arignote: error: {shown}"
 
 
 def failed(message: str) -> ArignoteError:
