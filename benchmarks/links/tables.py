@@ -214,9 +214,11 @@ def small_batch(results: Results) -> str:
         else "at least one run did not reach the target loss"
     )
     return (
-        "The last row of the table has no speedups because it has a separate baseline: additional "
-        "single-machine runs with half\nthe batch, interleaved with the two-host runs. Compared "
-        f"with that baseline, `auto` had {spread(in_samples)} times the\nthroughput, and {loss}."
+        'The speedup columns are empty for "`auto`, half the batch" because we measured that row '
+        "against a different baseline.\nThis baseline consists of additional single-machine runs "
+        "with half the batch size, which we interleaved with the\ntwo-host runs. Compared with "
+        f"those single-machine runs, `auto` had {spread(in_samples)} times the throughput, and\n"
+        f"{loss}."
     )
 
 
