@@ -1,5 +1,7 @@
 """Logical workers on threads. Threads share the random generators, so these models draw nothing."""
 
+import re
+
 import pytest
 from safetensors.torch import load_file
 
@@ -179,7 +181,7 @@ def test_another_processor_is_named_at_a_resume(train, settings, monkeypatch, ca
     train(1, settings, stop_at=2)
     monkeypatch.setattr("arignote.comm.location.processor_name", lambda: "Other")
     train(1, settings, resume=True)
-    assert "processor changed from " in caplog.text and " to Other since" in caplog.text
+    assert re.search(r"processor changed from .+ to Other \([^)]+\) since", caplog.text)
     assert "so the resumed run may not be bitwise reproducible" in caplog.text
 
 

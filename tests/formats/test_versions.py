@@ -31,7 +31,7 @@ from arignote.recorder.summary import read_summary
 
 NEWER = (
     f"uses format version {FORMAT + 1}, but this version of Arignote "
-    f"only reads formats up to {FORMAT}. Upgrade Arignote"
+    f"only reads formats up to {FORMAT}. Upgrade Arignote to read it."
 )
 
 

@@ -115,7 +115,7 @@ def test_its_batches_and_its_failures(pool: Pool) -> None:
             take(pool, "train", index)
     for index, message in (
         (6, r"from Own has inputs of dtype float32 and shape \(1, 1, 1\), but float32 and \(1"),
-        (5, r"a validation batch of Own has targets float32 of shape \(1,\), expected int64 of"),
+        (5, r"validation batch from Own has targets of dtype float32 and shape \(1,\), but int64"),
     ):
         with pytest.raises(DataError, match=message):
             take(pool, "validation", index)

@@ -109,7 +109,7 @@ def test_a_folder_without_events(tmp_path):
 
 @pytest.mark.parametrize("name", ["plot.gif", "plot"])
 def test_unknown_file_types_are_refused(tmp_path, name):
-    message = rf"got '{name}', because the file name must end in one of \.png, \.svg, \.pdf$"
+    message = rf"as '{name}', because the file name must end in one of \.png, \.svg, \.pdf$"
     with pytest.raises(UserError, match=message):
         plot_runs([make_run(tmp_path / "one")], tmp_path / name)
 

@@ -8,6 +8,7 @@ import json
 import os
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import torch
@@ -123,12 +124,12 @@ def fsdp():
 
 ENGINE = """
 class DeepSpeedEngine:
-    def __init__(self, args, model, optimizer=None): pass
+    def __init__(self, args, model, optimizer=None, config_class=None): pass
     def backward(self, loss): pass
 """
 
 
-def engine(*arguments, **options):
+def engine(*arguments, optimizer_name=None, **options):
     """A package with DeepSpeed's names stands in for it."""
     folder = Path(f"packages-{rank}").resolve()
     (folder / "deepspeed/runtime").mkdir(parents=True, exist_ok=True)
@@ -136,7 +137,9 @@ def engine(*arguments, **options):
     (folder / "deepspeed/runtime/engine.py").write_text(ENGINE)
     with patch.object(sys, "path", [str(folder), *sys.path]):
         from deepspeed.runtime.engine import DeepSpeedEngine
-    return DeepSpeedEngine(None, *arguments, **options)
+    # `deepspeed.initialize` always passes the parsed config.
+    config = SimpleNamespace(optimizer_name=optimizer_name)
+    return DeepSpeedEngine(None, *arguments, config_class=config, **options)
 
 
 def deepspeed():
@@ -146,7 +149,7 @@ def deepspeed():
 
 def deepspeed_with_configured_optimizer():
     try:
-        without_optimizer = engine(nn.Linear(4, 4))
+        without_optimizer = engine(nn.Linear(4, 4), optimizer_name="adam")
         frozen = nn.Linear(4, 4).requires_grad_(False)
         engine(frozen, torch.optim.SGD(frozen.parameters(), 0.1))
     except RuntimeError:
