@@ -53,7 +53,7 @@ def test_the_values_are_allowed_and_end_the_warning(rule):
             "diloco:period=10: with period=10 and outer_momentum=0.9, this run of 23 steps "
             "synchronizes in only 2 rounds, so the model may not learn any more than it "
             "would on a single worker. Set period=2,outer_momentum=0.5 in the rule's "
-            "options.",
+            "options to synchronize more often.",
         ),
         (1, "diloco:period=10", ""),
     ],

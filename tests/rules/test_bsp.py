@@ -201,7 +201,7 @@ def test_seconds_and_bytes_are_booked() -> None:
         (
             "bsp",
             "asa:onebit",
-            r"does not expose its gradients.*onebit only supports .* --exchange asa:fp16",
+            r"onebit only supports .*does not expose its gradients.* --exchange asa:fp16",
         ),
     ],
 )

@@ -12,7 +12,7 @@ from arignote.base.errors import UserError
 @pytest.mark.parametrize(
     ("body", "message"),
     [
-        ("pass", r"lacks params, data, epoch, n_epochs, train_iter, val_iter, adjust_hyperp, cl"),
+        ("pass", r"missing params, data, epoch, n_epochs, train_iter, val_iter, adjust_hyperp, cl"),
         (
             "params = data = epoch = n_epochs = 0\n"
             "    train_iter = val_iter = adjust_hyperp = cleanup = None",

@@ -119,7 +119,7 @@ def test_a_single_sample_in_batch_norm_names_a_size_that_works(
     settings = model(f"points({size})") | more
     with pytest.raises(UserError, match=f"^{which} gives a worker only one sample") as caught:
         train(workers, settings, folder="failed")
-    advised = int(re.search(r"--batch-size (\d+)$", str(caught.value))[1])
+    advised = int(re.search(r"--batch-size (\d+) instead\.$", str(caught.value))[1])
     assert train(workers, settings | {"train.batch_size": advised}).summary["samples"] == 2 * size
 
 

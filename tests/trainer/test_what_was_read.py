@@ -43,5 +43,7 @@ def test_a_resumed_run_refuses_classes_with_other_numbers(train, tmp_path):
     train(1, {**settings, "train.epochs": 1})
     for split in ("train", "val"):
         (data / split / "c").rename(data / split / "a")
-    with pytest.raises(CheckpointError, match=r"'b' is class 0 in checkpoint .*, but 1 in"):
+    with pytest.raises(
+        CheckpointError, match=r"'b' is class 0 in checkpoint .*, but is now class 1"
+    ):
         train(1, {**settings, "train.epochs": 2}, resume=True)
