@@ -30,6 +30,12 @@ _WAIT_SECONDS = 60.0
 """After waiting this long for a helper, a worker compiles the loops itself."""
 _END_SECONDS = 2.0
 _LOW_PRIORITY = 10
+_DETACH = (
+    "import os, signal, sys; signal.signal(signal.SIGINT, signal.SIG_IGN); "
+    "os.fork() or os.execv(sys.argv[1], sys.argv[1:])"
+)
+"""Runs its arguments in the background. We avoid a shell's `&`, because a remote host downloads
+every checkpoint before it starts a shell command whose files it cannot determine."""
 _NAP_SECONDS = 0.1
 _PACKAGES = Path(__file__).parents[2]
 _FIRST_HELPER = Path(__file__)
@@ -151,7 +157,7 @@ def _start_helper(modules: Sequence[str], lock: int) -> None:
     with theirs:
         command = sys.executable, "-c", program, str(theirs.fileno()), *modules
         subprocess.run(
-            ["/bin/sh", "-c", '"$@" &', "sh", *command],
+            [sys.executable, "-IS", "-c", _DETACH, *command],
             env=environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,

@@ -47,3 +47,22 @@ def test_the_words_of_a_command_decide(site):
     out, _ = site.run(SCRIPT, arguments=[json.dumps([command for command, _ in COMMANDS])])
     found = [line.partition("=")[2].strip() for line in out.splitlines()]
     assert list(zip((command for command, _ in COMMANDS), found, strict=True)) == COMMANDS
+
+
+PRECOMPILES = """
+from arignote.base import precompile
+from arignote.ssh.worker import paths
+
+if rank == 1:
+    agent, asked = paths.paths().agent, []
+    agent.disk.fetch = lambda path, waits, need: asked.append(path)
+    with open(os.devnull) as lock:
+        precompile._start_helper(["", ""], lock.fileno())
+    print("=", agent.has_copies, asked)
+"""
+
+
+def test_compiling_the_kernels_downloads_no_checkpoint(site):
+    (site.project / "d.pt").write_text("x" * 200_000)
+    out, _ = site.run(PRECOMPILES)
+    assert "= True []" in out
