@@ -150,7 +150,7 @@ def test_a_direct_run_says_why_nccl_does_not_start(cli):
     variables["PYTHONPATH"] = f"{TESTS / 'gpu/simulated'}:{cli.environment['PYTHONPATH']}"
     first, _ = run_on_hosts(cli, "ab", TESTS / "gpu/programs/unlike_nccl.py", **variables)
     assert re.search(
-        "init_process_group may fail or hang, because .* has NCCL 2.28.0, .*=one-port .*\n"
+        "init_process_group may fail or hang, because .* has NCCL 2.28.0, .*=one-port\n"
         "arignote: worker 0 is waiting for NCCL in init_process_group: .*NCCL_IB_DISABLE=1",
         first.stderr,
     )

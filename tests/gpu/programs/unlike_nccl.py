@@ -23,7 +23,7 @@ def say(line, original=waiting.say):
         noticed.set()
 
 
-def original(backend, device_id, init_method=None, store=None, rank=-1, world_size=-1):
+def original(backend, device_id, init_method=None, store=None, rank=-1, world_size=-1, timeout=0):
     """The simulation cannot connect within `init_process_group`, so this stands for torch's."""
     assert noticed.wait(60)
     dist.init_process_group.__wrapped__(backend, store=store, rank=rank, world_size=world_size)
