@@ -83,7 +83,9 @@ def test_theano_mpis_names_in_python(monkeypatch):
     monkeypatch.setattr(session, "subprocess", SimpleNamespace(Popen=start))
     monkeypatch.setattr(session, "check", lambda settings: None)
     rule = arignote.BSP("avg", "swap")
-    with pytest.warns(DeprecationWarning, match="has been (replaced by|renamed to)") as warned:
+    with pytest.warns(
+        DeprecationWarning, match="has been (replaced by|renamed to)|is now"
+    ) as warned:
         rule.init(
             ["a:cpu0,cpu1", "b:cpu0"],
             "theanompi.models.cifar10",
