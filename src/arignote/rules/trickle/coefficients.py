@@ -24,7 +24,7 @@ _ELEMENTS_PER_SAMPLE = 2000
 _SMOOTHING = 0.8
 """The decay of the running sums per step. Adam's momentum makes adjacent steps similar anyway."""
 _FADED = 1e-200
-"""Smaller sums are ignored, since those of a tensor that stops training become subnormal."""
+"""Sums below this are ignored, because a tensor that stops training has subnormal sums."""
 _UNDAMPED = 15
 """Up to this product of `one_in` and the delay, two workers stay close without a decay."""
 _ELEMENTS_PER_STEP_AHEAD = 6
