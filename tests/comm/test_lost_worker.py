@@ -5,8 +5,11 @@ from __future__ import annotations
 import os
 import re
 import signal
+import sys
+import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,6 +17,7 @@ from limits import WAIT_SECONDS
 from thread_communicator import run_threads, thread_comms
 
 from arignote.base.errors import LostWorkerError, UserError
+from arignote.comm import mpi
 from arignote.comm.watchdog import Watchdog
 
 PROGRAM = str(Path(__file__).parents[1] / "support/worker_checks" / "lost_worker.py")
@@ -127,9 +131,53 @@ def test_watchdog_acts_only_after_the_deadline() -> None:
     watchdog.close()
 
 
+def test_watchdog_keeps_its_deadline_after_an_error(caplog: pytest.LogCaptureFixture) -> None:
+    calls, expired = threading.Semaphore(0), threading.Event()
+
+    def on_wait(*_: object) -> None:
+        calls.release()
+        raise RuntimeError("a broken query")
+
+    watchdog = Watchdog(lambda _: expired.set(), poll_seconds=0.01, on_wait=on_wait)
+    with watchdog.guard("a long call", 3600.0):
+        assert all(calls.acquire(timeout=WAIT_SECONDS) for _ in range(3))
+    with watchdog.guard("a slow call", 0.0):
+        assert expired.wait(WAIT_SECONDS)
+    watchdog.close()
+    assert caplog.messages == ["an error occurred while waiting for a long call: a broken query"]
+
+
+@pytest.mark.parametrize("stalled", ["Dup", "allgather"])
+def test_a_stalled_start_of_mpi_times_out(monkeypatch: pytest.MonkeyPatch, stalled: str) -> None:
+    errors: list[BaseException] = []
+    exited = threading.Event()
+
+    def report_and_exit(error: BaseException, _: int) -> None:
+        errors.append(error)
+        exited.set()
+
+    def stall(*_: object) -> None:
+        exited.wait(WAIT_SECONDS)
+        raise SystemExit
+
+    comm = SimpleNamespace(Get_rank=lambda: 0, Get_size=lambda: 2, Dup=lambda: comm)
+    setattr(comm, stalled, stall)
+    library = SimpleNamespace(Query_thread=lambda: 3, THREAD_MULTIPLE=3)
+    monkeypatch.setitem(sys.modules, "mpi4py", SimpleNamespace(MPI=library))
+    monkeypatch.setattr(mpi, "_library", lambda: "MPI")
+    monkeypatch.setattr(mpi.failure, "report_and_exit", report_and_exit)
+    monkeypatch.setattr(mpi.MPICommunicator, "long_wait_seconds", 0.1)
+    queries: list[str] = []
+    monkeypatch.setattr(mpi._MPIQueries, "answer", lambda _, what: queries.append(what))
+    with pytest.raises(SystemExit):
+        mpi.MPICommunicator(comm, 1.2)
+    [error] = errors
+    assert isinstance(error, LostWorkerError) and not queries
+    assert str(error).startswith("the workers did not finish the start of MPI within 1.2 s. ")
+
+
 def test_a_job_of_the_wrong_size(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     import subprocess
-    import sys
 
     # Without a launcher, nothing removes Open MPI's files.
     for name in ("OMPI_MCA_btl_sm_backing_directory", "TMPDIR"):

@@ -109,12 +109,14 @@ class MPICommunicator(Diagnosing):
         # Use duplicate communicators, so that our messages never match the user's receives.
         with self._watchdog.guard("the start of MPI", timeout_seconds):
             self._comm = comm.Dup()
-            self._status = _MPIQueries(comm.Dup())
+            status = _MPIQueries(comm.Dup())
             everyone = self._comm.allgather(f"{platform.node()} {os.getpid()}")
         self.peers = tuple(
             Peer(rank, host, int(pid))
             for rank, (host, pid) in enumerate(line.rsplit(" ", 1) for line in everyone)
         )
+        # Set this last: from now on, the watchdog's thread reads `peers` to name late workers.
+        self._status = status
 
     def iallreduce_scalars(self, values: Sequence[float]) -> ScalarsRequest:
         return self._begin(len(values), values)
@@ -265,18 +267,22 @@ class MPICommunicator(Diagnosing):
 
     def _on_expiry(self, what: str) -> None:
         """Report the unresponsive workers and exit, when a blocking MPI call has timed out."""
-        names, ranks = "a worker or the network", "unknown"
-        if self.thread_multiple and self._status is not None:
-            here = self._here(what)
-            names = self._names(set(range(self.size)) - here.keys()) or names
-            ranks = ", ".join(str(self.peers[rank].rank) for rank in sorted(here))
-        failure.report_and_exit(
-            LostWorkerError(
-                f"{names} did not finish {what} within {self.timeout_seconds:g} s, although all "
-                f"workers had started it (ranks waiting there: {ranks})"
-            ),
-            self.rank,
+        late = f"did not finish {what} within {self.timeout_seconds:g} s"
+        message = (
+            f"the workers {late}. A worker may be stuck, or MPI cannot connect the hosts. Run "
+            "`arignote doctor` to test the hosts."
         )
+        # The process must exit even if MPI fails to carry the status queries.
+        with suppress(Exception):
+            if self.thread_multiple and self._status is not None:
+                here = self._here(what)
+                names = self._names(set(range(self.size)) - here.keys())
+                ranks = ", ".join(str(self.peers[rank].rank) for rank in sorted(here))
+                message = (
+                    f"{names or 'a worker or the network'} {late}, although all workers had "
+                    f"started it (ranks waiting there: {ranks})"
+                )
+        failure.report_and_exit(LostWorkerError(message), self.rank)
 
 
 class _MPIQueries(StatusQueries):

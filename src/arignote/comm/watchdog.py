@@ -17,6 +17,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
+from arignote.base.log import logger
+
 _QUERY, _ANSWER = 1, 2
 _PATIENCE_SECONDS = 2.0
 
@@ -81,6 +83,7 @@ class Watchdog:
 
     Args:
         on_wait: called with `what` and the block's start time at every poll before the timeout.
+            If it raises an error, the error is logged and the timeout still applies.
     """
 
     def __init__(
@@ -112,6 +115,7 @@ class Watchdog:
         self._thread.join()
 
     def _watch(self) -> None:
+        failed_in = None
         while not self._closed.wait(self._poll_seconds):
             guarded = self._guarded
             if guarded is None:
@@ -120,4 +124,10 @@ class Watchdog:
             if time.monotonic() - begun > timeout_seconds:
                 self._on_expiry(what)
                 return
-            self._on_wait(what, begun)
+            try:
+                self._on_wait(what, begun)
+            except Exception as error:
+                # If this thread ended, no later MPI call would have a timeout.
+                if failed_in is not guarded:
+                    logger.warning(f"an error occurred while waiting for {what}: {error}")
+                failed_in = guarded
