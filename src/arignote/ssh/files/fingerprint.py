@@ -14,14 +14,14 @@ import os
 import platform
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import xxhash
 
-from arignote.ssh.disk import tree
+from arignote.ssh.disk import ignore, tree
 from arignote.ssh.disk.amount import FILES_PER_GB, Amount, Listed
 from arignote.ssh.disk.listing import Entry, Listing, Type
 from arignote.ssh.files.mirror_store import mirrors_folder
@@ -35,16 +35,22 @@ class _Folder(NamedTuple):
     root: Path
     path: str
     packed: bytes
+    omitted: frozenset[str] = frozenset()
+    """The names of the files that are left out of the comparison."""
 
     def files(self) -> Listing:
         entries = tree.unpacked({"": self.packed}, [""])
-        return {name: entry for name, entry in entries.items() if entry.type == Type.FILE}
+        return {n: e for n, e in entries.items() if e.type == Type.FILE and n not in self.omitted}
 
 
 class Fingerprint:
     """Per-directory hashes of the files at `paths`, for comparison with another host.
 
     A directory's key is the index of its entry in `paths`, a slash, and its relative path.
+
+    Attributes:
+        excluded: the files and directories that `listed` skipped because of `.arignoteignore`, in
+            the same form as the keys. It is always empty on a remote host.
     """
 
     def __init__(self, paths: Sequence[str], most_gb: float) -> None:
@@ -56,20 +62,39 @@ class Fingerprint:
         self._folders: dict[str, _Folder] = {}
         self._sizes: list[int] = []
         self._records: dict[str, dict[str, Any]] = {}
+        self.excluded: set[str] = set()
 
     def listed(self) -> Listed:
         """Scan the paths and summarize their metadata. Call this before the other methods."""
         deadline = time.monotonic() + COUNT_SECONDS
-        for key, folder in _folders_at(self._paths):
+        for key, folder in _folders_at(self._paths, self.excluded):
             if len(self._sizes) > self._most_files and time.monotonic() > deadline:
                 return Listed(Amount(len(self._sizes), sum(self._sizes), is_whole=False), {}, "")
             if sizes := tree.sizes_of_files(folder.packed):
                 self._folders[key] = folder
                 self._sizes += sizes
+        return self._summary()
+
+    def without(self, folders: Sequence[str], files: Mapping[str, Sequence[str]]) -> Listed:
+        """Leave some directories and files out of the comparison, and return the new summary.
+
+        Args:
+            folders: the keys of the directories whose files are all left out.
+            files: the names to leave out, by the key of their directory.
+        """
+        for key, names in files.items():
+            self._folders[key] = self._folders[key]._replace(omitted=frozenset(names))
+        for key in [*folders, *(key for key in files if not self.sizes_in(key))]:
+            del self._folders[key], self._records[key]
+        self._sizes = [size for key in self._folders for size in self.sizes_in(key).values()]
+        return self._summary()
+
+    def _summary(self) -> Listed:
         old = self._load()
         for key, folder in self._folders.items():
             record = self._records[key] = old.get(key, {})
-            if record.get("stat") != (digest := tree.digest(folder.packed)):
+            digest = tree.digest(folder.packed + os.fsencode("/".join(sorted(folder.omitted))))
+            if record.get("stat") != digest:
                 record |= {"stat": digest, "sizes": _hash(sorted(self.sizes_in(key).items()))}
                 record["plan"] = None
         hashes = {key: record["sizes"] for key, record in self._records.items()}
@@ -138,7 +163,7 @@ class Fingerprint:
 
 def has_files(paths: Sequence[str]) -> bool:
     """Return whether there is any regular file at or below these paths."""
-    return any(tree.sizes_of_files(folder.packed) for _, folder in _folders_at(paths))
+    return any(tree.sizes_of_files(folder.packed) for _, folder in _folders_at(paths, set()))
 
 
 def share_of(sizes: Sequence[int], most_bytes: float) -> int | None:
@@ -158,11 +183,13 @@ def share_of(sizes: Sequence[int], most_bytes: float) -> int | None:
     return 1 << int(math.log2(share)) if share >= 1 else 0
 
 
-def _folders_at(paths: Sequence[str]) -> Iterator[tuple[str, _Folder]]:
+def _folders_at(paths: Sequence[str], excluded: set[str]) -> Iterator[tuple[str, _Folder]]:
+    """Yield each directory with its key, and add the paths that are skipped to `excluded`."""
     for index, path in enumerate(paths):
-        outside = one_root([Path(path)])
-        for folder, packed in outside.scan().folders():
-            yield f"{index}/{folder}", _Folder(outside.root, folder, packed)
+        scan = one_root([Path(path)]).scan()
+        for folder, packed in scan.folders():
+            yield f"{index}/{folder}", _Folder(scan.root, folder, packed)
+        excluded |= {f"{index}/{p}" for p, why in scan.left_out.items() if why == ignore.EXCLUDED}
 
 
 def _hashed(file: Path, entry: Entry, most_bytes: int | None, old: list[str] | None) -> list[str]:

@@ -52,6 +52,12 @@ class OutsidePaths(Outside):
         self._fingerprint = Fingerprint(paths, most_gb)
         return self._fingerprint.listed()
 
+    def names_in(self, keys: list[str]) -> dict[str, list[str]]:
+        return {key: list(self._fingerprint.sizes_in(key)) for key in keys}
+
+    def without(self, folders: list[str], files: dict[str, list[str]]) -> Listed:
+        return self._fingerprint.without(folders, files)
+
     def contents(self) -> dict[str, str]:
         return self._fingerprint.contents()
 

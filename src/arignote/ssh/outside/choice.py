@@ -146,6 +146,11 @@ class OutsidePaths:
         copy = None if self.never_copied_reasons.get(path) else self.in_copy(name, path)
         return copy or self.own[name].real.get(path)
 
+    def uses_own(self, name: str, path: Path) -> bool:
+        """Return whether `path` is at or below a named path that a host has its own version of."""
+        named = (p for p in self.own[name].real if not self.never_copied_reasons.get(p))
+        return not path.is_relative_to(self._root) and any(map(path.is_relative_to, named))
+
     def name_unshared_writes(self) -> None:
         """Warn about files that the run wrote but that were not synced between the hosts.
 
@@ -198,6 +203,10 @@ class OutsidePaths:
             lacking = [name for name, host in self.own.items() if path not in host.real]
             if why and lacking and (why != privacy.SYSTEM or is_folder(path)):
                 self.remarks.never_copied(path, why, lacking)
+            for name in self.own if why == ignore.EXCLUDED else ():
+                # If the host uses its own version of a parent, `_choose_for` has already warned.
+                if not self.uses_own(name, path) and self.own[name].has_files([path]):
+                    self.remarks.excluded(name, path, ())
 
     def _new_paths(self) -> list[Path]:
         """Return the paths in the command that do not exist yet but are likely to be outputs."""
@@ -253,14 +262,18 @@ class OutsidePaths:
     def _choose_for(self, outside: OutsideRoot) -> None:
         """Decide for each host whether to use its existing files or to upload a copy."""
         lacking, equal = [], []
+        unchecked: dict[str, Sequence[str]] = {}
         for name in self._without_copy(outside):
             host = self.own[name]
             if not (host.has_all(outside.paths) and host.has_files(outside.paths)):
                 lacking += [name] if self._needs_copy_of_empty(name, outside) else []
                 continue
             if ignore.excludes_contents(outside.whole):
-                continue  # The host keeps its files, since the local ones are excluded.
+                unchecked[name] = ()  # The host keeps its files, since the local ones are excluded.
+                continue
             compared = host.compare(list(outside.paths), self._most_gb)
+            if compared.excluded:
+                unchecked[name] = compared.excluded
             if not compared.is_whole:
                 self.remarks.not_compared(name, outside)
             elif compared.path and self._is_asked(outside):
@@ -275,6 +288,9 @@ class OutsidePaths:
             # Above the size limit, a host with identical files uses them instead of a copy.
             wanted = {*lacking, *(equal if measured.tree is not None else ())}
             self._copy(copies, [name for name in self.own if name in wanted], measured)
+        for name in self._without_copy(outside):
+            if name in unchecked and not self._shares(name, outside):
+                self.remarks.excluded(name, outside, unchecked[name])
 
     def _needs_copy_of_empty(self, name: str, outside: OutsideRoot) -> bool:
         """Return whether to copy a path that is missing or empty on the given host."""

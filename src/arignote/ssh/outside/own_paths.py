@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from arignote.base.errors import shorten
-from arignote.ssh.disk.amount import Amount
-from arignote.ssh.disk.listing import entry_at, is_plain, is_same
+from arignote.ssh.disk import ignore
+from arignote.ssh.disk.amount import Amount, Listed
+from arignote.ssh.disk.listing import ancestors, entry_at, is_plain, is_same
 from arignote.ssh.files import refusals
 from arignote.ssh.files.fingerprint import Fingerprint
+from arignote.ssh.files.outside_roots import one_root
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.protocol.agent import Outside
 
@@ -29,6 +31,8 @@ class Compared(NamedTuple):
     path: Path | None = None
     """The named path that differs, if any."""
     difference: str = ""
+    excluded: Sequence[str] = ()
+    """The paths on either host that were not compared because `.arignoteignore` excludes them."""
 
 
 @dataclass
@@ -70,6 +74,9 @@ class OwnPaths:
         found = Compared(ours.amount, ours.amount.is_whole and theirs.amount.is_whole)
         if not found.is_whole or ours.identity == theirs.identity:
             return found._replace(is_shared=found.is_whole)
+        if ignore.is_active():
+            theirs, excluded = self._without_excluded(paths, ours, theirs, own.excluded)
+            found = found._replace(excluded=_shown(paths, excluded))
         files: tuple[Mapping[str, object], Mapping[str, object]]
         if key := _first_difference(ours.sizes, theirs.sizes):
             files = self._both(partial(own.sizes_in, key), partial(agent.sizes_in, key))
@@ -81,6 +88,38 @@ class OwnPaths:
         how = "is missing on that host" if name not in files[1] else "has different contents"
         how = "exists only on that host" if name not in files[0] else how
         return found._replace(path=paths[int(index)], difference=f"{folder}{name} {how}")
+
+    def _without_excluded(
+        self, paths: Sequence[Path], ours: Listed, theirs: Listed, skipped: set[str]
+    ) -> tuple[Listed, set[str]]:
+        """Remove the excluded files from the host's scan, since the local scan omits them too.
+
+        The host receives only names that it has sent, and neither the patterns nor any local name.
+
+        Args:
+            skipped: the excluded paths that the local scan found.
+
+        Returns:
+            The host's new summary, and the excluded paths of both hosts.
+        """
+        roots = [one_root([path]).root for path in paths]
+        # A directory that matches the local listing cannot contain an excluded file.
+        local = {
+            key: f"{roots[int(key.partition('/')[0])]}/{key.partition('/')[2]}"
+            for key, sizes in theirs.sizes.items()
+            if sizes != ours.sizes.get(key)
+        }
+        folders = {key for key, folder in local.items() if ignore.excludes_contents(folder)}
+        listed, _ = self.hosts.beside(partial(self._agent.names_in, sorted(local.keys() - folders)))
+        files = {}
+        for key, names in listed.items():
+            # The local scan also skips a symlink to an excluded file, which the host may follow.
+            found = ignore.excluded_in(local[key], names) | {n for n in names if key + n in skipped}
+            if found:
+                files[key] = sorted(found)
+        if folders or files:
+            theirs, _ = self.hosts.beside(partial(self._agent.without, sorted(folders), files))
+        return theirs, skipped | folders | {key + name for key in files for name in files[key]}
 
     def _both(self, here: Callable[[], T], there: Callable[[], T]) -> tuple[T, T]:
         ours, theirs = self.hosts.beside(here, lambda _: there(), [self.name])
@@ -105,6 +144,13 @@ class OwnPaths:
                     f"back. Run {command} to retrieve the output."
                 )
         return lines
+
+
+def _shown(paths: Sequence[Path], keys: Collection[str]) -> list[str]:
+    """Convert paths in the form of `Fingerprint`'s keys to the relative paths for a message."""
+    parts = (key.rstrip("/").partition("/") for key in keys)
+    found = {path or paths[int(index)].name for index, _, path in parts}
+    return sorted(path for path in found if found.isdisjoint(ancestors(path)))
 
 
 def _first_difference(ours: Mapping[str, object], theirs: Mapping[str, object]) -> str:

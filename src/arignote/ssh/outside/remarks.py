@@ -7,7 +7,7 @@ from pathlib import Path
 
 from arignote.base.errors import shorten
 from arignote.ssh.console import Console, with_tilde
-from arignote.ssh.disk import privacy
+from arignote.ssh.disk import ignore, privacy
 from arignote.ssh.files import missing
 from arignote.ssh.files.outside_roots import OutsideRoot, siblings_in
 from arignote.ssh.hosts import Hosts
@@ -52,6 +52,22 @@ class OutsideRemarks:
         self._remark(
             f"{name} will use its own version of {outside}, which is too large to compare with "
             "your local version"
+        )
+
+    def excluded(self, name: str, path: OutsideRoot | Path, parts: Sequence[str]) -> None:
+        """Warn that a host will use existing files that are excluded, and so were not compared.
+
+        Args:
+            parts: the excluded paths inside `path`, or none if all of it is excluded.
+        """
+        what = (
+            f"Some paths in it ({shorten(parts)}) are {ignore.EXCLUDED}, so they were"
+            if parts
+            else f"That path is {ignore.EXCLUDED}, so it was"
+        )
+        self._remark(
+            f"{name} will use its own version of {path}. {what} not compared with your local "
+            f"files. Make sure that the files on {name} are up to date."
         )
 
     def hidden(self, name: str, outside: OutsideRoot) -> None:

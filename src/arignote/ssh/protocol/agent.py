@@ -327,6 +327,14 @@ class Outside(Protocol):
         """
 
     @in_turn
+    def names_in(self, keys: list[str]) -> dict[str, list[str]]:
+        """Return the file names in each of these directories of the most recent scan."""
+
+    @in_turn
+    def without(self, folders: list[str], files: dict[str, list[str]]) -> Listed:
+        """Leave directories and files out of the most recent scan, and return the new summary."""
+
+    @in_turn
     def contents(self) -> dict[str, str]:
         """Return a content hash for each directory found by the last call to `listed`."""
 
