@@ -73,6 +73,7 @@ class Folders:
         self._setups: dict[str, dict[str, Any]] = {}
         self._ranks: dict[str, list[int]] = {}
         self._entered: dict[str, AgentConnection] = {}
+        self._has_warned_of_restart = False
 
     @property
     def mirrored(self) -> Sequence[str]:
@@ -238,6 +239,30 @@ class Folders:
         """Record that the Hugging Face Trainer has started writing a checkpoint on `host`."""
         self._saves.note(host, Path(path), self._all_copies, self._sharing)
 
+    def check_resumable(self, host: str, path: str) -> None:
+        """Warn once if a checkpoint's path is excluded, so that a restart could not resume from it.
+
+        Args:
+            path: the location on `host` of a checkpoint file, or of a directory for checkpoints,
+                which ends with a slash.
+        """
+        if self._has_warned_of_restart or not ignore.is_active():
+            return
+        names = self.host_paths.names().get(host)
+        here = names.here(path) if names else Path(path)
+        is_excluded = ignore.excludes_contents if path.endswith("/") else ignore.excludes
+        # A host that uses its own files for a symlink's target is not affected by the patterns.
+        blind = [name for name in self.mirrored if not self._outside.uses_own(name, here)]
+        if blind and is_excluded(here):
+            self._has_warned_of_restart = True
+            shown = here.relative_to(self.root) if here.is_relative_to(self.root) else here
+            self._console.say(
+                f"{shown} is {ignore.EXCLUDED}, so the workers on {shorten(blind)} cannot resume "
+                "from a checkpoint at that path. If --restarts restarts your script, training may "
+                "start again from step 0. Remove the pattern that excludes your checkpoints, and "
+                "start the run again."
+            )
+
     def bring_back(self, *, has_succeeded: bool, is_last: bool) -> None:
         """Copy the files that the run wrote on the reachable hosts back to the local host.
 
@@ -377,10 +402,13 @@ class Folders:
             path = self.root / os.path.expanduser(text)  # noqa: PTH111
             if os.path.lexists(path) and ignore.excludes_target(path):
                 self.has_missed.set()
-                self._console.remark(
-                    f"the argument {text} is {ignore.EXCLUDED}, so the workers on "
-                    f"{shorten(self.mirrored)} cannot read it or resume from it"
-                )
+                # A host that has its own version gets a different warning.
+                real, own = Path(os.path.realpath(path)), self._outside.own
+                if blind := [name for name in self.mirrored if real not in own[name].real]:
+                    self._console.remark(
+                        f"the argument {text} is {ignore.EXCLUDED}, so the workers on "
+                        f"{shorten(blind)} cannot read it or resume from it"
+                    )
 
     def _name_left_out(self) -> None:
         reasons = sorted((self._copies.left_out | self._outside.left_out()).items())

@@ -59,6 +59,7 @@ from arignote.ssh.protocol.events import Said, Saving
 from arignote.ssh.remedy import Remedy
 from arignote.ssh.start import Start
 from arignote.ssh.tunnels import ConnectionPlan
+from arignote.ssh.worker.checkpoint_paths import SAVES_TO
 from arignote.ssh.worker.reports import Command, Program, Used
 
 _MOST_TRIES = 3
@@ -313,6 +314,8 @@ class Run:
                 self._folders.note_save(event.host, path)
             case Said(line):
                 self._console.say(line)
+            case Used(how, path) if how == SAVES_TO:
+                self._folders.check_resumable(event.host, path)
             case Used() | Command() as report:
                 self._differences.hear(event.host, report)
             case Program() as program:

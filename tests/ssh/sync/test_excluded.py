@@ -79,6 +79,122 @@ def test_a_host_can_use_its_own_version_of_an_excluded_dataset(site, homes):
     prepare(site, "data/\n")
     _, err = site.run("write(f'seen{rank}', Path('data/a').read_text())", arguments=["~/data"])
     assert results(site) == {"seen0": "shared", "seen1": "b"} and "--copy" not in err
+    assert err.count(f"me@b will use its own version of {site.homes}/shared/data.") == 1
+    assert "That path is excluded by .arignoteignore, so it was not compared" in err
+    assert "cannot read it" not in err
+
+
+def link_dataset(site, patterns, here, there):
+    """Give both hosts a dataset in their home directory, and link `data` to the local one."""
+    for host, files in (("shared", here), ("b", there)):
+        for path, text in files.items():
+            (file := site.homes / host / "corpus" / path).parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(text)
+    (site.project / "data").symlink_to(site.homes / "shared/corpus")
+    prepare(site, patterns)
+    # `~/corpus` is the name under which the remote host finds its own version.
+    return {"arguments": ["~/corpus"]}
+
+
+@pytest.mark.usefixtures("homes")
+@pytest.mark.parametrize(
+    ("patterns", "here", "there", "named"),
+    [
+        ("*.npy", {"a.npy": "1", "sub/b.npy": "1"}, None, "a.npy, sub/b.npy"),
+        ("*.npy", {"a.npy": "SECRET"}, {"a.npy": "old"}, "a.npy"),
+        ("*.npy", {"a.npy": "SECRET"}, {}, "a.npy"),
+        ("*.npy", {}, {"sub/a.npy": "old"}, "sub/a.npy"),
+        ("data/raw/", {"raw/deep/a": "SECRET"}, {"raw/deep/a": "old", "raw/b": "old"}, "raw"),
+    ],
+    ids=["identical", "outdated", "only local", "only remote", "directory"],
+)
+def test_excluded_parts_of_a_host_s_own_dataset_are_named_but_not_compared(
+    site, patterns, here, there, named
+):
+    same = {"labels.csv": "same"}
+    given = link_dataset(site, patterns, same | here, same | (here if there is None else there))
+    _, err = site.run("", **given)
+    assert f"Some paths in it ({named}) are excluded by .arignoteignore, so they were not" in err
+    assert "differs" not in err and "--copy" not in err and b"SECRET" not in site.traces_on()
+
+
+@pytest.mark.usefixtures("homes")
+def test_the_other_files_of_a_partly_excluded_dataset_are_still_compared(site):
+    files = {"a.npy": "1", "labels.csv": "new"}
+    given = link_dataset(site, "*.npy", files, files | {"labels.csv": "old"})
+    assert "(labels.csv has different contents). Add --copy" in site.run("", **given)[1]
+    _, err = site.run("assert Path('data/labels.csv').read_text() == 'new'", "--copy=~/corpus")
+    assert "will use its own version" not in err
+
+
+@pytest.mark.usefixtures("homes")
+def test_a_file_that_is_no_longer_excluded_is_compared_despite_cached_hashes(site):
+    given = link_dataset(site, "*.npy", {"a.npy": "1", "b": "1"}, {"a.npy": "2", "b": "1"})
+    assert "differs" not in site.run("", **given)[1]
+    prepare(site, "notes/")
+    _, err = site.run("", **given)
+    assert "(a.npy has different contents)" in err and "not compared" not in err
+
+
+@pytest.mark.usefixtures("homes")
+def test_an_excluded_argument_that_a_host_has_itself_is_named(site):
+    link_dataset(site, "*.npy", {"a.npy": "1"}, {"a.npy": "2"})
+    _, err = site.run("", arguments=["~/corpus/a.npy"])
+    assert f"me@b will use its own version of {site.homes}/shared/corpus/a.npy. That path" in err
+
+
+RESTART_WARNING = "so the workers on me@b cannot resume from a checkpoint at that path"
+
+
+@pytest.mark.parametrize(
+    ("patterns", "script", "named"),
+    [
+        ("out/", "[write(f'out/{name}.pt') for name in 'aab']", "out/a.pt"),
+        ("*.ckpt", "rank and (write('tmp'), os.replace('tmp', 'last.ckpt'))", "last.ckpt"),
+        ("*.json", "rank or write('out/checkpoint-3/state.json')", "out/checkpoint-3/state.json"),
+        ("checkpoints", "rank or write('checkpoints/latest')", "checkpoints/latest"),
+    ],
+)
+def test_with_restarts_an_excluded_checkpoint_gets_one_warning(site, patterns, script, named):
+    prepare(site, patterns)
+    _, err = site.run(script, "--restarts=1")
+    assert f"{named} is excluded by .arignoteignore, {RESTART_WARNING}" in err
+    assert err.count(RESTART_WARNING) == 1
+
+
+def test_with_restarts_a_checkpoint_behind_an_excluded_symlink_gets_a_warning(site, disk):
+    (site.project / "out").symlink_to(disk)
+    prepare(site, "out")
+    _, err = site.run("rank and write('out/a.pt')", "--restarts=1")
+    assert f"{disk}/a.pt is excluded by .arignoteignore, {RESTART_WARNING}" in err
+
+
+def test_with_restarts_the_trainer_s_excluded_output_dir_gets_a_warning_before_any_save(site):
+    trainer = "class Trainer:\n    def train(self, resume_from_checkpoint=None): pass"
+    prepare(site, "outputs/", {"transformers/__init__.py": "", "transformers/trainer.py": trainer})
+    script = """
+from types import SimpleNamespace
+from arignote.ssh.worker import checkpoint_paths, paths
+checkpoint_paths.watch_trainer(paths.paths().real)  # The real `import torch` does this.
+from transformers.trainer import Trainer
+Trainer.args = SimpleNamespace(output_dir="outputs")
+Trainer().train()
+"""
+    _, err = site.run(script, "--restarts=1")
+    assert err.count(f"outputs is excluded by .arignoteignore, {RESTART_WARNING}") == 1
+
+
+@pytest.mark.parametrize(
+    ("patterns", "options"), [("out/", []), ("*.log\n*.tmp\n*.png", ["--restarts=1"])]
+)
+def test_no_restart_warning_without_restarts_or_for_other_files(site, patterns, options):
+    prepare(site, patterns)
+    script = """
+if rank == 0:
+    write("out/checkpoint-1/a.log"), write("out/checkpoint-1/a.png")
+    write("out/checkpoint.pt.tmp"), os.replace("out/checkpoint.pt.tmp", "out/checkpoint.pt")
+"""
+    assert RESTART_WARNING not in site.run(script, *options)[1]
 
 
 def test_a_remote_write_replaces_a_file_of_this_run_without_a_backup(site):

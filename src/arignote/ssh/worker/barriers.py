@@ -14,6 +14,7 @@ import torch.distributed as dist
 from arignote.base import internals
 from arignote.base.internals.ddp import Collective, patches_of_barriers, patches_of_process_group
 from arignote.base.internals.imports import after_import
+from arignote.ssh.worker import checkpoint_paths
 from arignote.ssh.worker.compiled_io import noting_write, patch_safetensors, patch_sqlite
 from arignote.ssh.worker.paths import paths
 from arignote.ssh.worker.timeouts import allow_for_files
@@ -29,6 +30,7 @@ def install() -> None:
     internals.Patch(lambda: torch, "save", _saving).hold()
     if not (dist.is_available() and paths().agent.has_copies):
         return
+    checkpoint_paths.watch_trainer(lambda path: paths().real(paths().located(path)))
     for patch in (*patches_of_barriers(_around), *patches_of_process_group(_around_start)):
         patch.hold()
 

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
 
-from arignote.ssh.worker import agent_client
+from arignote.ssh.worker import agent_client, checkpoint_paths
 from arignote.ssh.worker.agent_client import Agent
 from arignote.ssh.worker.mappings import Mappings
 from arignote.ssh.worker.outside import Outside
@@ -193,6 +193,7 @@ class Paths:
         if (own := self.within(whole)) is None:
             self.uses.note(WRITES, path if dir_fd is None else whole)
             return
+        checkpoint_paths.note_write(whole)
         self.agent.disk.before_write(own, mode)
         self.find_folder(os.path.dirname(whole))
         if "+" in mode:

@@ -14,6 +14,7 @@ from functools import partial, wraps
 from typing import Any
 
 from arignote.base.internals import registry
+from arignote.ssh.worker import checkpoint_paths
 from arignote.ssh.worker.outside_uses import WRITES
 from arignote.ssh.worker.paths import Paths
 from arignote.ssh.worker.replacing import replace
@@ -87,7 +88,9 @@ def _rename(paths: Paths, original: Function) -> Function:
         except FileNotFoundError:
             if not (paths.has_raced(old) and os.path.lexists(new)):
                 raise
-        if not target:
+        if target:
+            checkpoint_paths.note_write(new)
+        else:
             paths.uses.note(WRITES, new)
         if source and must_wait:
             paths.agent.disk.after_move(source)
