@@ -104,10 +104,14 @@ def sentences(*messages: str) -> str:
 
     >>> sentences("b is full", "", "Free some space.", "c is full too")
     'b is full. Free some space. c is full too'
+    >>> sentences("ValueError: Unsupported value: ", "Hint: set it.")
+    'ValueError: Unsupported value. Hint: set it.'
     """
     text = ""
     for message in filter(None, messages):
         if text:
+            # Another program's error ends with a colon if the value that it quotes is empty.
+            text = text.rstrip(" :;,")
             text += " " if text.endswith((".", "?", "!")) else ". "
         text += message
     return text

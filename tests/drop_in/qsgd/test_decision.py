@@ -216,4 +216,4 @@ def test_after_a_hand_over_the_amount_is_a_detail_unless_it_is_too_little(
     with caplog.at_level(level, logger.name):
         session_logger.warning(line)
         session_logger.warning("another warning · trickle:")
-    assert caplog.messages == [line] * is_shown + ["another warning · trickle:. The advice."]
+    assert caplog.messages == [line] * is_shown + ["another warning · trickle. The advice."]
