@@ -1,4 +1,4 @@
-"""Explain which files or environment variables a failed worker was missing, and suggest a fix."""
+"""Explain which files, modules or environment variables a failed worker was missing."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ from arignote.ssh.console import size_text, with_tilde
 from arignote.ssh.differences import Differences, measure_path
 from arignote.ssh.disk import hub_cache
 from arignote.ssh.disk.amount import Amount
-from arignote.ssh.files import missing
+from arignote.ssh.files import failed_imports, missing
 from arignote.ssh.files.argument_paths import real_path
 from arignote.ssh.files.outside_roots import COUNT_SECONDS
+from arignote.ssh.files.project_root import how_to_run_from
 from arignote.ssh.folders import Folders
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
@@ -88,9 +89,17 @@ class Advice:
             *self._folders.mirrored
         }
         lines = [missing.about_search_for_git(host, self._folders.root) if has_looked else ""]
-        lack = self._lack(host, error, models, variables)
+        module = self._missing_module(host, error) if may_matter else None
+        if module and (line := failed_imports.about_excluded(host, module)):
+            # The script may have caught this error, so the other hints still apply.
+            lines.append(line)
+            module, about_packages = None, ""
+        sources = self._to_copy_for(module) if module else []
+        lack = self._lack(host, error, models, variables, sources)
         if lack is None:
             lines.append(about_packages)
+        elif module and sources and not models:
+            lines.append(self._about_outside(module, lack))
         elif models:
             lines.append(
                 f"{host} could not download {shorten([*models])}. Add {lack.remedy} to upload your "
@@ -101,11 +110,43 @@ class Advice:
             lines.append(f"{host} is missing {what}. Add {lack.remedy} to send what it needs.")
         return [*filter(None, lines)], lack
 
+    def _missing_module(self, host: str, error: str) -> failed_imports.LocalModule | None:
+        """Return the local module that `host` failed to import because it was not copied."""
+        if host not in self._folders.mirrored:
+            return None
+        return self._hosts.imports.find(host, error, self._folders.host_paths.names()[host])
+
+    def _to_copy_for(self, module: failed_imports.LocalModule) -> list[Path]:
+        """Return the `--copy` path for a module outside the working directory, if there is one."""
+        if any(map(module.path.is_relative_to, self._job.copies)):
+            return []
+        # A script that imports one module from a directory will probably import the others too.
+        if self._differences.may_advise(module.top.parent):
+            return [module.top.parent]
+        # The top-level package may contain the working directory, so then try its parts.
+        parts = [p for p in (module.path, *module.path.parents) if p.is_relative_to(module.top)]
+        return [path for path in parts if not self._differences.is_too_broad(path)][-1:]
+
+    def _about_outside(self, module: failed_imports.LocalModule, lack: Lack) -> str:
+        # The restart prompt only offers `--copy`, because the other way uploads much more.
+        root = module.top.parent
+        advice = root in self._folders.root.parents and how_to_run_from(root, self._job.words)
+        return (
+            f"{lack.host} could not import {module.name}, because {with_tilde(module.path)} is "
+            f"outside the working directory. Add {lack.remedy} to upload it."
+            + (f" Alternatively, {advice}." if advice else "")
+        )
+
     def _lack(
-        self, host: str, error: str, models: Mapping[str, Amount], variables: Sequence[str]
+        self,
+        host: str,
+        error: str,
+        models: Mapping[str, Amount],
+        variables: Sequence[str],
+        sources: Sequence[Path],
     ) -> Lack | None:
         settings, missed = self._job.settings, self._differences.missed[host]
-        copies = {*self._differences.advised[host], *self._paths_in(host, variables)}
+        copies = {*self._differences.advised[host], *self._paths_in(host, variables), *sources}
         too_large = {
             path
             for path in self._folders.too_large

@@ -37,10 +37,6 @@ _OF_EACH_WORKER = re.compile(
     r"|(n|num_)?(device|gpu)(s|_ids?)?|nproc\w*|j|\w*(workers|threads|num_proc)"
 )
 """Matches the names of options that are expected to differ between workers or hosts."""
-_PERSONAL = frozenset(
-    {"Desktop", "Documents", "Downloads", "Music", "Pictures", "Public", "Videos"}
-    | {"Dropbox", "Nextcloud", "OneDrive"}
-)
 _OF_LIBRARY = re.compile(
     r".*/(\.cache/(torch(/hub(/checkpoints)?)?|clip|whisper|(kagglehub|modelscope)(/\w+)?)"
     r"|\.(fastai|keras)(/\w+)?|\.local/share|nltk_data)|/(mnt|media|opt|srv)"
@@ -220,9 +216,8 @@ class Differences:
             cache.is_relative_to(folder) for cache in hub_cache.folders(os.environ).values()
         )
         is_of_library = _OF_LIBRARY.fullmatch(str(folder))
-        return bool(
-            folder.name in _PERSONAL or has_cache or is_of_library or not self._may_copy(folder)
-        )
+        is_personal = folder.name in privacy.PERSONAL
+        return bool(is_personal or has_cache or is_of_library or not self._may_copy(folder))
 
     def _may_copy(self, folder: Path) -> bool:
         return not (privacy.why_never_copied(folder) or Path.cwd().is_relative_to(folder))

@@ -18,6 +18,7 @@ from arignote.ssh import tags
 from arignote.ssh.checks import about_gpus, ask_and_check, torch_mismatches
 from arignote.ssh.connection import AgentConnection, Event, Events, LostHostError
 from arignote.ssh.console import Console
+from arignote.ssh.files.failed_imports import FailedImports
 from arignote.ssh.outages import Outages
 from arignote.ssh.protocol.agent import Agent
 from arignote.ssh.protocol.events import Said
@@ -67,7 +68,7 @@ class Hosts:
             Pythons(settings, console),
             program.MissingVariables(settings, console),
         )
-        self.differences = Differences()
+        self.differences, self.imports = Differences(), FailedImports()
         self.obeyed = 0
         """How many of the signals in `asked` have been dealt with."""
 
@@ -215,6 +216,7 @@ class Hosts:
     def _handle(self, event: Event) -> None:
         self.differences.hear(event)
         self.misses.hear(event)
+        self.imports.hear(event)
         self._on_event(event)
 
     def _show_crashes(self) -> None:

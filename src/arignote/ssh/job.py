@@ -20,10 +20,14 @@ from arignote.launch_common.mpirun import find_mpirun
 from arignote.launch_common.slots import distribute, fill
 from arignote.launch_common.variables import asked_variables, for_other_hosts
 from arignote.ssh.disk import privacy
+from arignote.ssh.files.project_root import how_to_run_from
 from arignote.ssh.host import command
 
 _MOST_PER_HOST = 128
-_ALSO_FORWARDED = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "TERM", "COLORTERM", "NO_COLOR")
+_ALSO_FORWARDED = (
+    *("OMP_NUM_THREADS", "MKL_NUM_THREADS", "NPROC_PER_NODE"),
+    *("TERM", "COLORTERM", "NO_COLOR"),
+)
 
 
 def uses_ssh(settings: Launch, rule: str | None, *, is_command: bool = False) -> bool:
@@ -107,15 +111,17 @@ class Job:
                 f"--copy {path} cannot be read or created on the local host. Check the path and "
                 "its permissions."
             )
+        if path.resolve() in Path.cwd().parents:
+            advice = how_to_run_from(path.resolve(), self.words)
+            raise UserError(
+                f"--copy {path} contains the working directory, which is not allowed. Pass only "
+                "the files or subdirectories that you need from it."
+                + (advice and f" Alternatively, remove the option and {advice}.")
+            )
         if why := privacy.why_never_copied(path):
             raise UserError(
                 f"--copy {path} is not allowed ({why}). Move the files that you want to share with "
                 "other hosts into the working directory."
-            )
-        if path.resolve() in Path.cwd().parents:
-            raise UserError(
-                f"--copy {path} contains the working directory, which is not allowed. Pass only "
-                "the files or subdirectories that you need from it."
             )
 
     def missing_on(self, host: str) -> UserError:

@@ -4,6 +4,7 @@ import re
 import subprocess
 import sys
 
+import pathspec
 import pytest
 import small_python
 from small_python import install
@@ -64,6 +65,47 @@ assert click.echo and Path(net.__file__).parents[2] == Path.cwd()
 print(rank, alone.age, near.age, net.age, space.part.age)
 """
     assert small.run(script)[0].count("new new new new") == 2
+
+
+def test_an_editable_namespace_package_has_resources_and_can_be_extended(small, theirs):
+    texts = {"src/speech/configs/small.yaml": "depth: 2", "plugins/speech/extra.py": ""}
+    for path, text in texts.items():
+        (small.project / path).parent.mkdir(parents=True)
+        (small.project / path).write_text(text)
+    (small.packages / "project.pth").write_text(f"{small.project}/src")
+    script = """
+from importlib.resources import files
+assert (files("speech") / "configs" / "small.yaml").read_text() == "depth: 2"
+assert (files("speech.configs") / "small.yaml").is_file()
+sys.path.append(os.path.abspath("plugins"))
+import speech.extra
+"""
+    small.run(script)
+
+
+def test_an_excluded_editable_package_is_named(small, theirs):
+    (small.packages / "pathspec").symlink_to(pathspec.__path__[0])
+    (small.project / "src/net").mkdir(parents=True)
+    (small.project / "src/net/__init__.py").touch()
+    (small.project / ".arignoteignore").write_text("net/")
+    (small.packages / "project.pth").write_text(f"{small.project}/src")
+    _, err = small.run("import net", code=1)
+    assert "could not import net, because src/net/ is excluded" in err
+
+
+def test_nproc_per_node_is_forwarded_unless_the_host_sets_it(site):
+    site.environment["NPROC_PER_NODE"] = "2"
+    site.customize(
+        "os.environ['HOME'][-2:] == '/c' and os.environ.setdefault('NPROC_PER_NODE', '8')"
+    )
+    _, err = site.run("write(str(rank), os.environ['NPROC_PER_NODE'])", hosts="localhost,me@b,me@c")
+    assert site.files() == {"0": "2", "1": "2", "2": "8"} and "NPROC_PER_NODE" not in err
+
+
+def test_a_hint_follows_an_error_that_ends_with_an_empty_value(site):
+    site.environment["GPUS"] = "2"
+    script = "if not os.getenv('GPUS'): raise ValueError('Unsupported value: ')"
+    assert "Unsupported value. Hint: me@b is missing GPUS." in site.run(script, code=1)[1]
 
 
 def test_a_variable_that_stays_here_is_named_once_if_the_program_reads_it(site):

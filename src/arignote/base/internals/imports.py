@@ -1,10 +1,12 @@
-"""Import hooks for patching a package only once the script imports it, to keep startup fast."""
+"""Uses of Python's import system, mainly to patch a package only once the script imports it."""
 
 from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
@@ -20,6 +22,24 @@ def after_import(name: str, then: Callable[[], object]) -> None:
         _after_running_import(spec, functools.partial(after_import, name, then))
     else:
         then()
+
+
+def namespace_spec(name: str, search: Callable[[], Sequence[str]]) -> ModuleSpec:
+    """Return the spec of a namespace package, whose directories `search` returns.
+
+    `importlib.resources` rejects a plain list of directories. Python's own class for them, which is
+    only public since Python 3.15, also repeats the search whenever `sys.path` changes.
+    """
+
+    def find(*_: object) -> ModuleSpec:
+        spec = ModuleSpec(name, None, is_package=True)
+        spec.submodule_search_locations = list(search())
+        return spec
+
+    path_class = import_module("importlib._bootstrap_external")._NamespacePath
+    spec = find()
+    spec.submodule_search_locations = path_class(name, spec.submodule_search_locations, find)
+    return spec
 
 
 def _after_running_import(spec: Any, then: Callable[[], object]) -> None:

@@ -46,6 +46,11 @@ _TOKEN = re.compile(
 )
 """Matches the name of a token file. It is not applied to the files inside a directory."""
 _SECRET_FOLDER = re.compile(r"\.?(secrets?|credentials?)", re.IGNORECASE)
+PERSONAL = frozenset(
+    {"Desktop", "Documents", "Downloads", "Music", "Pictures", "Public", "Videos"}
+    | {"Dropbox", "Nextcloud", "OneDrive"}
+)
+"""The names of directories that Arignote never suggests uploading as a whole."""
 _SETTINGS = ".config"
 """Many programs store their credentials in this directory."""
 _MOST_TOKEN_BYTES = 16384

@@ -34,18 +34,23 @@ class Named(NamedTuple):
     matches: tuple[Path, ...] = ()
 
 
-def paths_in(word: str, root: Path) -> Iterator[Named]:
+def paths_in(word: str, root: Path, base: Path | None = None) -> Iterator[Named]:
     """Yield the paths in an argument that start with `/`, `~/` or `..` and may need rewriting.
 
     For a path inside the working directory `root`, only the prefix that leads there is yielded.
     This avoids following symlinks in `root`, which another host may have created.
+
+    Args:
+        base: the directory that relative paths start from, if it is not `root`.
     """
     done = 0
     for start in (found.start() for found in _START.finditer(word)):
         if start >= done and not _is_no_path(word, start):
-            named = _path_at(word[start : start + _MOST_CHARACTERS], root)
+            named = _path_at(word[start : start + _MOST_CHARACTERS], root, base or root)
             done = start + named.end
-            yield named._replace(start=start, end=done)
+            # From a subdirectory of `root`, `..` already leads to the same place on every host.
+            if set(word[start:done]) - set("./") or not named.path.is_relative_to(root):
+                yield named._replace(start=start, end=done)
 
 
 def speaks_of_output(before: str) -> bool:
@@ -91,20 +96,20 @@ def _is_no_path(word: str, start: int) -> bool:
     return _REMOTE.fullmatch(word, 0, start) is not None
 
 
-def _path_at(text: str, root: Path) -> Named:
+def _path_at(text: str, root: Path, base: Path) -> Named:
     """Return the longest existing path at the start of `text`, or else the shortest candidate."""
     ends = [found.start() for found in _ENDS.finditer(text, 1)]
-    existing = [end for end in ends if os.path.lexists(root / os.path.expanduser(text[:end]))]  # noqa: PTH111
+    existing = [end for end in ends if os.path.lexists(base / os.path.expanduser(text[:end]))]  # noqa: PTH111
     end = len(text[: existing[-1] if existing else ends[0]].rstrip("/")) or 1
     for cut in (found.start() for found in _CUTS.finditer(text, 1, end)):
         is_whole = (cut == end or text[cut] == "/") and ".." not in text[cut:end].split("/")
-        if is_whole and (path := real_path(text[:cut], root)).is_relative_to(root):
+        if is_whole and (path := real_path(text[:cut], base)).is_relative_to(root):
             return Named(0, cut, path)
     pattern_end = end + 1 if text.startswith(("]", "}"), end) else end
     if not existing and (found := _PATTERN.match(text[:pattern_end])):
-        folder, pattern = real_path(found[1] or "/", root), re.sub(r"\{.*\}", "*", found[2])
+        folder, pattern = real_path(found[1] or "/", base), re.sub(r"\{.*\}", "*", found[2])
         names = glob.glob(pattern, root_dir=folder)  # noqa: PTH207
         return Named(
             0, len(found[1]), folder, tuple(folder / name for name in names) or (folder / pattern,)
         )
-    return Named(0, end, real_path(text[:end], root))
+    return Named(0, end, real_path(text[:end], base))

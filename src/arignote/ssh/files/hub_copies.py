@@ -20,6 +20,7 @@ from arignote.ssh.disk.privacy import why_kept_local
 from arignote.ssh.files import refusals
 from arignote.ssh.files.mirror_set import send_files
 from arignote.ssh.files.outside_roots import OutsideRoot
+from arignote.ssh.host import command
 from arignote.ssh.hosts import Hosts
 
 
@@ -50,7 +51,7 @@ class HubCopies:
         """Upload the model and dataset files that are missing on the hosts in `names`."""
         if self._ids is None:
             # Search only once, because by a restart another host may have modified these files.
-            self._ids = hub_cache.ids_in(self._words)
+            self._ids = hub_cache.ids_in(command.without_env(self._words))
         for title, folders in hub_cache.entries(self._ids):
             for cache, entry in folders:
                 try:

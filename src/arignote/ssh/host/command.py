@@ -9,12 +9,14 @@ import shutil
 import sys
 import sysconfig
 from collections.abc import Sequence
+from itertools import dropwhile
 from pathlib import Path
 
 _SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "fish", "csh", "tcsh")
 _PYTHON = re.compile(rf"python(3(\.{sys.version_info.minor})?)?")
 _PYTHON_IN_SHELL = b"#!/bin/sh\n'''exec'"
 """The header of a pip console script if the interpreter's path is too long for a shebang."""
+_CHDIR = re.compile(r"(?:-C|--chdir=?)(.*)")
 _BINARY = b"\x7fELF"
 
 
@@ -37,8 +39,44 @@ def is_script(words: Sequence[str]) -> bool:
     return words[0] == "-m" or _is_python_file(words[0])
 
 
+def spelled_out(words: Sequence[str]) -> list[str]:
+    """Return a command with its interpreter, so that a program such as `env` can execute it."""
+    first, *rest = words
+    if is_script(words):
+        has_short_name = Path(sys.executable).with_name("python").exists()
+        return ["python" if has_short_name else "python3", *words]
+    if interpreter := _interpreter(first):
+        return [*interpreter, *words]
+    return [f"./{first}" if "/" not in first and Path(first).is_file() else first, *rest]
+
+
+def without_env(words: Sequence[str]) -> Sequence[str]:
+    """Return the command that `env -C DIRECTORY` runs, with DIRECTORY added to its file names."""
+    directory, rest = split_env(words)
+    if not directory:
+        return words
+    paths = (str(Path(directory, word)) for word in rest)
+    return [p if os.path.isfile(p) else word for word, p in zip(rest, paths, strict=True)]  # noqa: PTH113
+
+
+def split_env(words: Sequence[str]) -> tuple[str, Sequence[str]]:
+    """Split `env -C DIRECTORY COMMAND` into the directory and the command.
+
+    For any other command, the directory is empty.
+
+    >>> split_env(["env", "--chdir=trainer", "A=1", "bash", "train.sh"])
+    ('trainer', ['bash', 'train.sh'])
+    """
+    if len(words) < 3 or Path(words[0]).name != "env" or not (option := _CHDIR.fullmatch(words[1])):
+        return "", words
+    directory, *rest = [*filter(None, [option[1]]), *words[2:]]
+    rest = list(dropwhile(lambda word: "=" in word, rest))
+    return (directory, rest) if rest else ("", words)
+
+
 def is_shell_script(words: Sequence[str]) -> bool:
     """Return whether a command is a shell script or invokes a shell."""
+    words = without_env(words)
     return any(Path(word).name in _SHELLS for word in _interpreter(words[0]) or words[:1])
 
 
@@ -54,9 +92,10 @@ def sets_threads(words: Sequence[str]) -> bool:
 
 
 def _shell_texts(words: Sequence[str]) -> list[str]:
-    is_script = [_start_of(word) and word.endswith((".sh", ".bash")) for word in words]
-    is_script[0] = bool(_interpreter(words[0]))
-    files = (Path(word) for word, is_one in zip(words, is_script, strict=True) if is_one)
+    inner = without_env(words)
+    is_script = [_start_of(word) and word.endswith((".sh", ".bash")) for word in inner]
+    is_script[0] = bool(_interpreter(inner[0]))
+    files = (Path(word) for word, is_one in zip(inner, is_script, strict=True) if is_one)
     return [*words, *(file.read_text(errors="replace") for file in files)]
 
 

@@ -14,6 +14,8 @@ from arignote.ssh.files.mirror_store import mirrors_folder
 from arignote.ssh.python.relocated import pointed_at_copy
 
 INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
+_OF_HARDWARE = (*INTERFACE_VARIABLES, "NPROC_PER_NODE")
+"""Variables that depend on a host's hardware, so the host's own value takes precedence."""
 _SEARCH_PATHS = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
 _ENVIRONMENTS = ("VIRTUAL_ENV", "CONDA_PREFIX")
 _HOMES = {"HF_HOME": "huggingface", "TORCH_HOME": "torch"}
@@ -41,8 +43,7 @@ def with_offered(
             theirs = own[name].split(os.pathsep) if own.get(name) else []
             folders = [*first, *value.split(os.pathsep), *theirs]
             environment[name] = os.pathsep.join(dict.fromkeys(filter(_exists, folders)))
-        elif name in INTERFACE_VARIABLES and name in own:
-            # Interface names depend on the hardware, so the host's own setting takes precedence.
+        elif name in _OF_HARDWARE and name in own:
             continue
         elif _suits_this_host(name, value):
             environment[name] = value

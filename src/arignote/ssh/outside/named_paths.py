@@ -11,6 +11,7 @@ from arignote.ssh.console import with_tilde
 from arignote.ssh.disk import privacy
 from arignote.ssh.disk.listing import is_log, parent_of
 from arignote.ssh.files.argument_paths import paths_in, real_path
+from arignote.ssh.host import command
 
 
 class Spelling(NamedTuple):
@@ -37,7 +38,12 @@ class NamedPaths:
 
     def __init__(self, root: Path, words: Sequence[str], asked: Sequence[Path]) -> None:
         self.root, self.words = root, words
-        self.arguments = [list(paths_in(word, root)) for word in words]
+        # After `env -C DIRECTORY`, relative paths start from that directory.
+        directory, inner = command.split_env(words)
+        self._bases = [root] * (len(words) - len(inner)) + [real_path(directory, root)] * len(inner)
+        self.arguments = [
+            list(paths_in(word, root, base)) for word, base in zip(words, self._bases, strict=True)
+        ]
         # Do not copy a script from outside the directory, since it needs the modules next to it.
         self.arguments[0] = [one for one in self.arguments[0] if one.path.is_relative_to(root)]
         self.asked = {path: real_path(path, root) for path in asked}
@@ -57,17 +63,19 @@ class NamedPaths:
             yield Spelling(with_tilde(typed), real, is_stem=_is_stem(str(typed), real))
         for (path, target), real in self.symlinks.items():
             yield Spelling(os.path.normpath(self.root / parent_of(path) / target), real, path)
-        for before, word, named in zip(["", *self.words], self.words, self.arguments, strict=False):
+        words = zip(["", *self.words], self.words, self.arguments, self._bases, strict=False)
+        for before, word, named, base in words:
             for argument in named:
-                text = self._absolute(word[argument.start : argument.end] or "/")
+                text = _absolute(word[argument.start : argument.end] or "/", base)
                 if argument.matches and not privacy.why_never_copied(argument.path):
                     yield from (Spelling(f"{text}/{path.name}", path) for path in argument.matches)
                 else:
                     option = f"{before} {word[: argument.start]}"
                     yield Spelling(text, argument.path, option, _is_stem(text, argument.path))
 
-    def _absolute(self, text: str) -> str:
-        return text if text.startswith(("/", "~")) else os.path.normpath(self.root / text)
+
+def _absolute(text: str, base: Path) -> str:
+    return text if text.startswith(("/", "~")) else os.path.normpath(base / text)
 
 
 def _is_stem(text: str, path: Path) -> bool:

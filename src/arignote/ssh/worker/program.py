@@ -14,6 +14,8 @@ from itertools import takewhile
 from typing import Any
 
 from arignote.base.internals import launchers, registry
+from arignote.base.internals.imports import namespace_spec
+from arignote.ssh.worker.reports import SearchPath, report
 
 PROGRAM = "program.json"
 """The control file that holds the working directory and the results of `python/program.py`."""
@@ -25,7 +27,7 @@ UNSET = "unset-"
 
 @cache
 def install() -> None:
-    """On a remote worker, install the import hook, Accelerate config and `os.environ` monitor."""
+    """On a remote worker, install the import hooks, Accelerate config and `os.environ` monitor."""
     folder = os.environ.get("ARIGNOTE_CONTROL")
     with suppress(OSError), open(f"{folder}/{PROGRAM}", "rb") as file:
         if folder and os.fstat(file.fileno()).st_uid == os.geteuid():
@@ -35,6 +37,7 @@ def install() -> None:
             )
             if setup["modules"]:
                 sys.meta_path.insert(0, _Finder(setup["root"], setup["modules"]))
+            sys.meta_path.insert(0, _PathReporter())
             if unset := set(setup["variables"]) - os.environ.keys():
                 _watch(unset, folder)
 
@@ -74,14 +77,30 @@ class _Finder:
         for file in (f"{locations[0]}/__init__.py", locations[0], f"{locations[0]}.py"):
             if os.path.isfile(file):
                 return spec_from_file_location(name, file)
-        own = PathFinder.find_spec(name, path)
         if not (folders := list(filter(os.path.isdir, locations))):
             return None
-        # Other packages may have more parts of a namespace package.
-        spec = ModuleSpec(name, None, is_package=True)
-        others = own.submodule_search_locations if own and not own.loader else None
-        spec.submodule_search_locations = list(dict.fromkeys([*folders, *(others or ())]))
-        return spec
+
+        def all_parts() -> list[str]:
+            # Other packages may have more parts of a namespace package.
+            own = PathFinder.find_spec(name, path)
+            others = own.submodule_search_locations if own and not own.loader else None
+            return list(dict.fromkeys([*folders, *(others or ())]))
+
+        return namespace_spec(name, all_parts)
+
+
+class _PathReporter:
+    """An import hook that reports `sys.path`, so that the launcher can explain a failed import."""
+
+    def __init__(self) -> None:
+        self._reported: set[tuple[str, ...]] = set()
+
+    def find_spec(self, *_: object, **__: object) -> None:
+        folders = tuple(dict.fromkeys(entry for entry in sys.path if isinstance(entry, str)))
+        if folders not in self._reported:
+            self._reported.add(folders)
+            with suppress(OSError):
+                report(SearchPath(list(map(os.path.abspath, folders))))
 
 
 def _watch(unset: set[str], folder: str) -> None:

@@ -36,6 +36,12 @@ class Program(NamedTuple):
     words: list[str]
 
 
+class SearchPath(NamedTuple):
+    """Reports the `sys.path` with which a remote worker imports modules, as absolute paths."""
+
+    folders: list[str]
+
+
 class Joining(NamedTuple):
     """Reports that a worker has entered or left `init_process_group` for the whole run."""
 
@@ -44,7 +50,7 @@ class Joining(NamedTuple):
     has_joined: bool = False
 
 
-def report(event: Used | Command | Program | Joining) -> None:
+def report(event: Used | Command | Program | SearchPath | Joining) -> None:
     """Send an event to the launcher."""
     if not (folder := os.environ.get("ARIGNOTE_CONTROL")):
         return
