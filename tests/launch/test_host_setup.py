@@ -92,6 +92,22 @@ def test_hosts_that_only_have_the_same_address():
     assert "(a has 172.17.0.1 (docker0), b has" in choose(MadeUp(a=[DOCKER], b=[DOCKER])).problem
 
 
+@pytest.mark.parametrize(
+    ("names", "mpi", "is_named"),
+    [
+        (["gpu.a.test", "gpu.b.test"], host_setup.OPEN_MPI, True),
+        (["gpu", "gpu.b.test"], host_setup.OPEN_MPI, True),
+        (["gpu.a.test", "gpu.b.test"], host_setup.MPICH, False),
+        (["gpu1.a.test", "gpu2.a.test"], host_setup.OPEN_MPI, False),
+        (["10.0.0.1", "10.0.0.2"], host_setup.OPEN_MPI, False),
+    ],
+)
+def test_hostnames_that_differ_only_in_their_domain(names, mpi, is_named):
+    probes = MadeUp(**dict(zip(names, WIFI_AND_CABLE.values(), strict=True)))
+    problem = choose(probes, names, mpi=mpi).problem
+    assert "same hostname apart from the domain" in problem if is_named else not problem
+
+
 def test_a_launcher_without_workers_does_not_keep_them_off_their_fast_network():
     hosts = {
         name: [("fast", f"10.9.0.{n}/24", 25000), ("slow", f"10.0.0.{n}/24", 1000)]

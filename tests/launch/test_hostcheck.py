@@ -14,7 +14,7 @@ from arignote.launch import hostcheck, remote_shell
 from arignote.launch.ending import reason
 from arignote.launch.host_facts import HostFacts
 from arignote.launch.host_problems import differences, shortages
-from arignote.launch.hostcheck import ask_hosts, check_hosts
+from arignote.launch.hostcheck import LackError, ask_hosts, check_hosts
 from arignote.launch.outcome import Outcome
 from arignote.launch.recovery import without_lost_hosts
 from arignote.launch.remote_shell import remote_python
@@ -168,6 +168,26 @@ def test_a_run_starts_only_on_hosts_with_the_same_software(answers, facts):
         match=r"^h0 is away\. Run `arignote doctor --hosts h0,h1` to see 1 more problem\.$",
     ):
         check()
+
+
+def machine(facts, node, *addresses):
+    common = {"lo": ["127.0.0.1"], "docker0": ["172.17.0.1"]}
+    return facts(node=node, addresses=common | {"eth0": list(addresses)})
+
+
+def test_machines_with_the_same_hostname_are_refused(answers, facts):
+    answers |= {f"h{n}": machine(facts, "ubuntu", f"10.0.0.{n}") for n in (0, 2)}
+    answers |= {"h1": machine(facts, "other", "10.0.0.1"), "alias": answers["h0"]}
+    with pytest.raises(LackError, match="hostnamectl set-hostname") as caught:
+        check(["h0:1", "alias:1", "h1:1", "h2:1"])
+    assert caught.value.what == "h0 and h2 are different machines with the same hostname, ubuntu"
+
+
+@pytest.mark.parametrize("gained", [[], ["fe80::1"]])
+def test_one_machine_may_be_listed_under_two_names(answers, facts, gained):
+    answers["h0"] = machine(facts, "ubuntu", "10.0.0.1")
+    answers["h1"] = machine(facts, "ubuntu", "10.0.0.1", *gained)
+    check()
 
 
 def test_hosts_that_are_not_asked(answers, monkeypatch):

@@ -158,6 +158,39 @@ def test_mpi_keeps_to_the_tried_addresses_beside_ipv6(mpi_lab, mpi, both):
 
 
 @pytest.mark.slow
+def test_two_machines_with_the_same_hostname(mpi_lab):
+    run = f"{ARIGNOTE} run --hosts localhost,b --rule bsp"
+    mpi = "--set launch.launcher=mpirun"
+    mpi_lab(
+        f"""$ON h1 hostname h0; note train {SHORT}
+        note doctor {ARIGNOTE} doctor --hosts localhost,b {mpi}
+        cp train.py $TOP; cd $TOP; note forced {run} {mpi} train.py; note run {run} train.py""",
+        DDP,
+    )
+    cause = "localhost and b are different machines with the same hostname, h0"
+    assert f"error: {cause}. MPI requires" in mpi_lab.log("train", 2)
+    assert f"error: {cause}. MPI requires" in mpi_lab.log("forced", 2)
+    assert f"advice: {cause}. MPI requires" in mpi_lab.log("doctor", 1)
+    assert f"over ssh instead of MPI ({cause})" in mpi_lab.log("run")
+    assert "the weight is -2.0" in mpi_lab.log("run")
+
+
+@pytest.mark.slow
+def test_the_network_is_also_tested_if_run_chooses_mpi_by_itself(mpi_lab):
+    run = f"{ARIGNOTE} run --hosts localhost,b --rule bsp train.py"
+    rename = "$ON h0 hostname gpu.a.test; $ON h1 hostname gpu.b.test"
+    mpi_lab(f"{rename}; cp train.py $TOP; cd $TOP; note run {run}", DDP)
+    cause = "localhost and b have the same hostname apart from the domain"
+    assert f"error: MPI could not connect the hosts, because {cause}" in mpi_lab.log("run", 2)
+
+
+@pytest.mark.slow
+def test_one_machine_under_two_names(mpi_lab):
+    mpi_lab(f"note run {SHORT.replace('localhost,b', 'localhost,10.77.0.1,b')}")
+    assert "finished" in mpi_lab.log("run")
+
+
+@pytest.mark.slow
 def test_the_users_choice_stays_and_is_named_if_the_start_stalls(mpi_lab):
     # Open MPI would refuse our list of interfaces beside this one.
     choice = "mkdir -p .openmpi; echo btl_tcp_if_exclude=lo,docker0 > .openmpi/mca-params.conf"

@@ -150,8 +150,6 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     if not is_over_ssh and _may_take_ssh(settings, given):
         needs_ssh = given["copies"] or not all(host.suits_mpi for host in named_hosts(settings))
         is_over_ssh = bool(needs_ssh) or (not dry_run and _lacks_mpi(settings, words, variables))
-        if not is_over_ssh:
-            settings = settings.model_copy(update={"check_hosts": False})  # Already checked.
     if is_over_ssh:
         job = ssh_job(settings, words, variables, given)
         # If the GPU counts determine the number of workers, the workers validate the shares.

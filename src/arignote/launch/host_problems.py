@@ -1,4 +1,4 @@
-"""Find software mismatches between hosts, and hosts that are short of cores or memory."""
+"""Find software mismatches between hosts, duplicate hostnames, and a lack of cores or memory."""
 
 from __future__ import annotations
 
@@ -37,6 +37,29 @@ def differences(hosts: Mapping[str, HostFacts]) -> Iterator[Lack]:
         yield Lack(
             f"on {shorten(names)}, {difference}", "Install the same environment on all hosts."
         )
+
+
+def duplicate_hostnames(hosts: Mapping[str, HostFacts]) -> Iterator[Lack]:
+    """Yield a message for each hostname that several machines have, since MPI treats them as one.
+
+    One machine may be listed under several names, so machines are told apart by their IP addresses.
+    """
+    machines: dict[str, dict[str, set[str]]] = {}
+    for host, facts in hosts.items():
+        own = {address for its in facts.addresses.values() for address in its}
+        others = machines.setdefault(facts.node, {})
+        # A machine may gain or lose an address between two queries, as when a container starts.
+        if not any(own <= theirs or theirs <= own for theirs in others.values()):
+            others[host] = own
+    for hostname, found in machines.items():
+        first, *rest = found
+        if rest:
+            yield Lack(
+                f"{first} and {shorten(rest)} are different machines with the same hostname, "
+                f"{hostname}",
+                "MPI requires a unique hostname on each machine. To rename a machine, run `sudo "
+                "hostnamectl set-hostname NEW_NAME` on it, and update its /etc/hosts.",
+            )
 
 
 def shortages(hosts: Mapping[str, HostFacts], slots: Mapping[str, int]) -> Iterator[str]:

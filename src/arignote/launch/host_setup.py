@@ -156,18 +156,40 @@ def _choose(probes: Probes, names: Sequence[str], chosen: Sequence[str], mpi: Mp
         pairs = zip(everyone, of_daemons, strict=True)
         launcher_first = sorted(pairs, key=lambda pair: pair[0].node != platform.node())
         daemons = tuple(interface.address for _, interface in launcher_first)
+    problem = _same_short_name(hosts) if mpi is OPEN_MPI else ""
+    if connection_problem:
+        problem = (
+            f"{connection_problem}. MPI requires all ports to be open between the hosts in both "
+            "directions, without NAT."
+        )
     own = "\n".join(line.partition("=")[0] for line in chosen)
     return HostSetup(
         variables=_variables(hosts, between, mpi, own) if between and not for_workers else {},
         daemons=daemons,
         chosen=own,
-        problem=connection_problem
-        and (
-            f"{connection_problem}. MPI requires all ports to be open between the hosts in both "
-            "directions, without NAT."
-        ),
+        problem=problem,
         doubt=_doubt([*for_workers, *for_daemons], between),
     )
+
+
+def _same_short_name(hosts: Sequence[Probed]) -> str:
+    """Return a message if two hostnames differ only in their domain, which Open MPI ignores.
+
+    Unlike equal hostnames (`duplicate_hostnames`), this does not stop the run at once, because Open
+    MPI can be configured to keep the domain.
+    """
+    by_short_name: dict[str, Probed] = {}
+    for host in hosts:
+        short = host.node.partition(".")[0]
+        first = by_short_name.setdefault(short, host)
+        # Open MPI does not shorten a hostname that is an IP address.
+        if first is not host and not short.isdigit():
+            return (
+                f"{first.name} and {host.name} have the same hostname apart from the domain "
+                f"({first.node} and {host.node}), so Open MPI treats them as one machine. Rename "
+                "one of them with `sudo hostnamectl set-hostname NEW_NAME`."
+            )
+    return ""
 
 
 def _variables(

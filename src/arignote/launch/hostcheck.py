@@ -25,7 +25,7 @@ from arignote.base.errors import UserError, quantity, sentences
 from arignote.config.settings import Launch
 from arignote.launch.command import prepare
 from arignote.launch.host_facts import ANSWER_SECONDS, HostFacts, collect_facts
-from arignote.launch.host_problems import Lack, differences
+from arignote.launch.host_problems import Lack, differences, duplicate_hostnames
 from arignote.launch.remote_shell import remote_python, start_program
 from arignote.launch_common.hosts import find_allocation, is_here, named_hosts
 
@@ -87,7 +87,7 @@ def ask_hosts(
 
 
 class LackError(UserError):
-    """Raised if all hosts respond, but a host is missing files or software that MPI runs need."""
+    """Raised if all hosts respond, but a host does not meet the requirements of MPI runs."""
 
     what = ""
     """The first such problem, without its advice."""
@@ -96,7 +96,7 @@ class LackError(UserError):
 def check_hosts(
     settings: Launch, environment: Mapping[str, str], needed: Sequence[str] = ()
 ) -> None:
-    """Before a run starts, check that all hosts respond and have the same software versions.
+    """Before a run starts, check that all hosts respond, with equal software and unique hostnames.
 
     Args:
         environment: the variables that workers on other hosts will have.
@@ -113,7 +113,7 @@ def check_hosts(
     problems = [answer for answer in answers.values() if isinstance(answer, str)]
     all_answer = all(isinstance(problem, Lack) for problem in problems)
     facts = {name: answer for name, answer in answers.items() if isinstance(answer, HostFacts)}
-    problems += differences(facts) if facts else ()
+    problems += [*duplicate_hostnames(facts), *differences(facts)] if facts else ()
     if problems:
         more = (
             f"Run `arignote doctor --hosts {','.join(hosts)}` to see "

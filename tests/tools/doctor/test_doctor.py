@@ -53,6 +53,13 @@ def advice(**settings):
     return doctor.examine(Launch(**settings), timeout_seconds=1).advice
 
 
+def test_machines_with_the_same_hostname_are_named_instead_of_starting_mpi(fake, facts):
+    fake.hosts = {f"h{n}": facts(addresses={"eth0": [f"10.0.0.{n}"]}) for n in (0, 1)}
+    [line] = advice(hosts=["h0:1", "h1:1"], workers=2)
+    assert line.startswith("h0 and h1 are different machines with the same hostname, h. MPI")
+    assert len(fake.started) == 1  # Only to find the environment variables for the host check.
+
+
 def test_two_processes_run_here_and_one_on_each_of_several_hosts(fake):
     assert advice() == []
     assert fake.started[-1].workers == 2

@@ -16,7 +16,7 @@ from arignote.config.settings import Launch
 from arignote.launch.command import NO_MPI, find_launcher, prepare
 from arignote.launch.connecting import CONNECT_SECONDS
 from arignote.launch.host_facts import HostFacts, run_child
-from arignote.launch.host_problems import differences, shortages
+from arignote.launch.host_problems import differences, duplicate_hostnames, shortages
 from arignote.launch.host_setup import NO_ANSWER, find_setup
 from arignote.launch.hostcheck import ask_hosts
 from arignote.launch.network_check import missing_interfaces, slow_links
@@ -125,9 +125,10 @@ def examine(settings: Launch, *, timeout_seconds: float, link_seconds: float = 0
     notes = list(missing_compilers(facts))
     # A single machine can train without MPI, so a missing MPI is not a problem there.
     may_lack_mpi = not (hosts or asks_for_mpi(settings))
+    duplicates = list(duplicate_hostnames(facts))
     if facts:
-        advice += [*differences(facts), *shortages(facts, slots)]
-    if len(facts) == len(slots):
+        advice += [*duplicates, *differences(facts), *shortages(facts, slots)]
+    if len(facts) == len(slots) and not duplicates:
         mpi, problems = run_job(settings, list(slots), timeout_seconds, link_seconds)
         for problem in problems:
             if may_lack_mpi and problem == NO_MPI:
