@@ -110,7 +110,7 @@ def test_a_failed_login_is_named_beside_the_hosts_that_answer(doctor):
             "h0:2,h1:2",
             {"is_open": True, "has_mpi": True, "rate": "1gbit"},
             "bsp/trickle",
-            ["directly", "training over MPI did not start"],
+            ["directly", "does not affect runs over ssh"],
         ),
     ],
 )
@@ -136,6 +136,7 @@ def test_auto_trains_through_a_hand_over(doctor, netlab, hosts, setup, rule, not
     alone, plain, qsgd, trickle = (row["sent_bytes"] for row in methods.values())
     assert 0 == alone < trickle < qsgd <= plain == 4 * found["speed"]["model"]["parameters"]
     assert [row["backend"] for row in methods.values()][1:] == ["gloo"] * 3
-    assert not any("speed" in line for line in found["notes"])
+    assert not any("speed" in line or "shared file" in line for line in found["notes"])
+    assert found["speed"]["model"]["accumulation"] == 2 and found["speed"]["ratio"] > 0
     [report] = (netlab.folder / "disk0").glob("arignote-doctor-*")
     assert f"switching DDP(Sequential) to {rule} (" in report.read_text()

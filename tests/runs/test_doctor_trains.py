@@ -14,7 +14,7 @@ from arignote.tools.doctor.self_test import Trial
 
 WITHOUT_MPI = (
     *("qsgd's kernels on localhost, cpu", "trickle's kernels on localhost, cpu"),
-    *("auto with qsgd", "auto after its hand-over"),
+    *("auto with qsgd", "auto after switching to trickle"),
 )
 
 
@@ -41,7 +41,7 @@ def test_every_route_for_cpus_is_right(mpi_cli):
 
 
 @pytest.mark.slow
-def test_one_machine_hands_over_without_mpi(cli):
+def test_one_machine_switches_to_trickle_without_mpi(cli):
     lines = cli("doctor", "--train", "--set", "launch.mpirun=none").out.splitlines()
     runs = table(lines, "run")
     assert runs == dict.fromkeys(WITHOUT_MPI, "right")

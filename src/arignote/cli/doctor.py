@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from arignote.base.errors import UserError
+from arignote.base.errors import ArignoteError, UserError
 from arignote.base.rule_names import RULE_VARIABLE
 from arignote.cli.options import given_layers, set_options, where_options
 from arignote.cli.run import ssh_job
-from arignote.compat.reports import doctor_keys
+from arignote.compat.reports import doctor_keys, doctor_train_keys
 
 if TYPE_CHECKING:
     from arignote.config.settings import Launch
@@ -73,8 +73,8 @@ _MOST_WORKERS = 1024
     "--train",
     is_flag=True,
     help=(
-        "Test the kernels, train small models, measure the training speed and write a report, "
-        "instead of running the usual checks."
+        "Also test the kernels, train small models, measure the training speed and write a "
+        "report. The findings of the usual checks are then only notes."
     ),
 )
 @click.option(
@@ -117,7 +117,7 @@ def doctor(timeout: float, seconds: float, train: bool, as_json: bool, **given: 
             "--master-port only applies with --nnodes, or with --hosts over ssh. Remove the option."
         )
     if train:
-        return _try_training(given, timeout, as_json=as_json)
+        return _try_training(given, timeout, seconds, is_over_ssh=is_over_ssh, as_json=as_json)
     if is_over_ssh:
         job = _job(settings, given)
         found = over_ssh.examine(job, timeout_seconds=timeout, link_seconds=seconds)
@@ -262,7 +262,9 @@ def _echo_advice(advice: Sequence[str]) -> int:
     return 1 if advice else 0
 
 
-def _try_training(given: dict[str, Any], timeout: float, *, as_json: bool) -> int:
+def _try_training(
+    given: dict[str, Any], timeout: float, seconds: float, *, is_over_ssh: bool, as_json: bool
+) -> int:
     from arignote.base.topology import count_gpus
     from arignote.config.load import resolve
     from arignote.launch_common.hosts import allocation_layer
@@ -283,15 +285,18 @@ def _try_training(given: dict[str, Any], timeout: float, *, as_json: bool) -> in
             # Use the worker count of the user's run, which may be higher than `lowest`.
             settings = resolve(layers).launch
         job = _job(settings, given)
-        trial, details = over_ssh.try_training(job, timeout_seconds=timeout)
+        trial, details = over_ssh.try_training(job, timeout_seconds=timeout, examines=is_over_ssh)
     try:
+        if not is_over_ssh:
+            trial.add_notes(_findings(resolve(layers).launch, timeout, seconds))
         if not trial.problems:
             trial.speed, notes, output = speed_report.measure(job, timeout)
             trial.notes += notes
             details["Output of the speed measurement"] = output
     finally:
         # Keep the results of the checks even if the user interrupts the measurement.
-        click.echo(json.dumps(vars(trial), indent=1) if as_json else trial.text())
+        report = doctor_train_keys(vars(trial))
+        click.echo(json.dumps(report, indent=1) if as_json else trial.text())
         file = write_report(trial.text(), details)
         click.echo(
             f"arignote: saved these results and further details to {file} (attach this file to "
@@ -299,6 +304,17 @@ def _try_training(given: dict[str, Any], timeout: float, *, as_json: bool) -> in
             err=True,
         )
     return 1 if trial.problems else 0
+
+
+def _findings(settings: Launch, timeout: float, seconds: float) -> list[str]:
+    """Return the advice and notes that `arignote doctor` prints without --train and without ssh."""
+    from arignote.tools.doctor import checks
+
+    try:
+        found = checks.examine(settings, timeout_seconds=timeout, link_seconds=seconds)
+    except ArignoteError as error:
+        return [f"the hosts could not be checked: {error}"]
+    return [*found.advice, *found.notes]
 
 
 def _list_patches(*, as_json: bool) -> int:

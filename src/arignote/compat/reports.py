@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 _STEP_NAMES = {"forward + backward": "forward_backward", "one worker": "one_worker"}
+_RUN_KEYS = {"auto after switching to trickle": "auto after its hand-over"}
 
 
 def bench_keys(report: dict[str, Any], name: str, given: dict[str, Any]) -> dict[str, Any]:
@@ -98,3 +99,9 @@ def doctor_keys(report: dict[str, Any]) -> dict[str, Any]:
     if "thread level" in mpi:
         facts |= {"thread level": mpi["thread level"].lower(), "CUDA-aware MPI": mpi["CUDA-aware"]}
     return {**report, "facts": facts}
+
+
+def doctor_train_keys(report: dict[str, Any]) -> dict[str, Any]:
+    """Give the test runs of `arignote doctor --train` the keys that they were released with."""
+    runs = {_RUN_KEYS.get(name, name): row for name, row in report["runs"].items()}
+    return {**report, "runs": runs}

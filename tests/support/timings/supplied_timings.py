@@ -74,7 +74,11 @@ def _speeds_of_the_doctor(module):
 
 
 def _training_of_the_doctor(module):
-    module._TIMED_SECONDS = 0.0
+    module._TIMED_SECONDS = module._STEP_SECONDS = 0.0
+    # Two batches per step are enough to test gradient accumulation.
+    _replace_result(
+        module._Run, "accumulate", lambda found, *_: (found[0]._replace(accumulation=2), found[1])
+    )
     module.speeds._LEAST_BYTES = module.speeds._MOST_BYTES = 1 << 14
     _replace_result(module._Run, "_time", lambda *_: step_seconds())
     _replace_result(module, "_seconds_left", lambda *_: module._PLAN_SECONDS)

@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from arignote.base import wording
+from arignote.base.errors import UserError
 from arignote.cli import main
 from arignote.drop_in.qsgd.codec import QuantizingCodec
 from arignote.launch.host_facts import find_c_compiler
@@ -24,6 +25,7 @@ from arignote.tools.doctor import (
     over_ssh,
     self_test,
     speed_report,
+    whole_runs,
 )
 
 CPU = torch.device("cpu")
@@ -194,8 +196,90 @@ def test_mpi_only_fails_the_training_once_its_workers_run(lab, with_mpi, monkeyp
     assert "it has failed" in found["problems" if code else "notes"][0]
 
 
+TRAINED = {"machines": {"hosts": 2}, "runs": {"auto": RIGHT}}
+
+
+def test_train_reports_all_findings_of_the_usual_checks_as_notes(lab):
+    there = lab.results["hosts"]["b"]
+    there |= {"missing_for_deepspeed": ["c++"], "has_gpu": True, "free_shared_memory_gib": 0.1}
+    lab.results |= TRAINED | {"shares": "3,1", "speed": SPEED}
+    code, usual = lab.doctor("--hosts", "a,b")
+    assert (code, len(usual["advice"]), len(usual["notes"])) == (1, 1, 3)
+    code, found = lab.doctor("--train", "--hosts", "a,b")
+    assert (code, found["problems"], found["speed"]) == (0, [], SPEED)
+    assert found["notes"] == usual["advice"] + usual["notes"]
+    [file] = Path.cwd().glob("arignote-doctor-*.md")
+    assert "note: b has no C++ compiler" in file.read_text()
+
+
+def test_train_does_not_repeat_a_problem_as_a_note(lab):
+    lab.results["hosts"]["b"] |= {"has_gpu": True}
+    lab.results |= TRAINED | {"problems": ["torch cannot use the GPUs on b: none"]}
+    code, found = lab.doctor("--train", "--hosts", "a,b")
+    assert (code, len(found["problems"]), found["notes"]) == (1, 1, [])
+
+
+def test_a_crash_of_the_usual_checks_does_not_skip_the_speed_measurement(lab, monkeypatch):
+    lab.results |= TRAINED | {"speed": SPEED}
+    run_probe, crash = over_ssh.run_probe, launching.Outcome("", "arignote: error: a crash", 1)
+
+    def crash_unless_training(*arguments, **task):
+        return run_probe(*arguments, **task) if task.get("trains") else crash
+
+    monkeypatch.setattr(over_ssh, "run_probe", crash_unless_training)
+    code, found = lab.doctor("--train", "--hosts", "a,b")
+    assert (code, found["notes"], found["speed"]) == (0, ["a crash"], SPEED)
+
+
+@pytest.mark.parametrize("words", [[], ["--hosts", "a,b", "--set", "launch.launcher=mpirun"]])
+@pytest.mark.parametrize("fails", [False, True])
+def test_train_also_runs_the_usual_checks_without_ssh(lab, monkeypatch, words, fails):
+    def examine(*_, **__):
+        if fails:
+            raise UserError("no slots")
+        return checks.Diagnosis(hosts={}, mpi={}, advice=["a slow link"], notes=["no nvcc"])
+
+    lab.results |= TRAINED | {"speed": SPEED}
+    monkeypatch.setattr(checks, "examine", examine)
+    monkeypatch.setattr(self_test, "try_training", lambda _: (self_test.Trial(), {}))
+    code, found = lab.doctor("--train", *words)
+    notes = ["the hosts could not be checked: no slots"] if fails else ["a slow link", "no nvcc"]
+    assert (code, found["notes"], found["speed"]) == (0, notes, SPEED)
+
+
+def test_users_of_ssh_are_not_told_to_share_a_file_system(lab, with_mpi, monkeypatch):
+    def try_training(_):
+        raise UserError(f"/x {whole_runs.NOT_SHARED}. Use a shared file system.")
+
+    lab.results |= TRAINED
+    monkeypatch.setattr(self_test, "try_training", try_training)
+    code, found = lab.doctor("--train", "--hosts", "a,b")
+    [note] = found["notes"]
+    assert code == 0 and "does not affect runs over ssh" in note and "shared" not in note
+
+
+@pytest.mark.parametrize("words", [[], ["--train"]])
+def test_mpi_is_not_started_on_machines_with_the_same_hostname(lab, with_mpi, words):
+    lab.results |= TRAINED
+    for number, facts in enumerate(lab.results["hosts"].values()):
+        facts["addresses"] = {"eth0": [f"10.0.0.{number}"]}
+    code, found = lab.doctor(*words, "--hosts", "a,b")
+    [note] = found["notes"]
+    assert note.startswith("a and b are different machines with the same hostname, h. MPI")
+    assert (code, with_mpi.hosts) == (0, [])
+
+
+def test_only_the_json_keeps_the_old_name_of_the_switch(lab):
+    lab.results |= TRAINED | {"runs": {"auto after switching to trickle": RIGHT}}
+    assert lab.doctor("--train", "--hosts", "a,b")[1]["runs"] == {"auto after its hand-over": RIGHT}
+    [file] = Path.cwd().glob("arignote-doctor-*.md")
+    assert "auto after switching" in file.read_text() and "hand-over" not in file.read_text()
+
+
 SPEED = {
-    "model": {"parameters": 3_200_000, "precision": "float16", "batch": 8, "length": 64},
+    "model": {"parameters": 3_200_000, "precision": "float16", "batch": 8, "length": 64}
+    | {"accumulation": 3},
+    "ratio": 26.9,
     "links": [{"first": "a", "second": "b", "there_mbit": 19, "back_mbit": 20, "latency_us": 90}],
     "methods": {
         "first host alone": {"is_calculated": False, "workers": 1, "step_seconds": 0.2}
@@ -230,7 +314,9 @@ def test_a_failed_speed_measurement_is_a_note_and_keeps_its_results(lab, monkeyp
     [file] = Path.cwd().glob("arignote-doctor-*.md")
     report = " ".join(file.read_text().split())
     for part in (
-        "3.2M parameters (AdamW, float16, 8 x 64 tokens per worker and step)",
+        "3.2M parameters (AdamW, float16, 3 accumulated batches of 8 x 64 tokens per worker and",
+        "ratio (R) of this benchmark is 27: ",
+        "Jobs with a lower R gain more",
         "| first host alone | 1 | 200 ms | 1.00x | - | 90.0 MB | - |",
         "| plain DDP (calculated) | 2 | 5,600 ms | 0.071x | 12.8 MB | - | - |",
         "link a - b: 19 Mbit/s outbound",
@@ -239,6 +325,13 @@ def test_a_failed_speed_measurement_is_a_note_and_keeps_its_results(lab, monkeyp
     ):
         assert part in report
     assert "hf_made_up" not in report
+
+
+@pytest.mark.parametrize(("sent_bytes", "explains"), [(12_800_000, True), (3_300_000, False)])
+def test_the_report_explains_why_qsgd_sent_as_much_as_plain_ddp(sent_bytes, explains):
+    qsgd = SPEED["methods"]["plain DDP"] | {"is_calculated": False, "sent_bytes": sent_bytes}
+    lines = speed_report.lines(SPEED | {"methods": SPEED["methods"] | {"qsgd": qsgd}})
+    assert any("qsgd did not quantize" in line for line in lines) == explains
 
 
 def test_the_report_says_if_trickle_sent_too_little_but_not_that_qsgd_was_off(lab):
@@ -280,6 +373,8 @@ def test_the_speed_is_measured_over_mpi_if_the_checks_were(lab, monkeypatch, tmp
 
     monkeypatch.setattr(self_test, "try_training", lambda _: (self_test.Trial(), {}))
     monkeypatch.setattr("arignote.launch.script.prepare_script", prepare_script)
+    nothing = checks.Diagnosis(hosts={}, mpi={}, advice=[])
+    monkeypatch.setattr(checks, "examine", lambda *_, **__: nothing)
     lab.doctor("--train", "--hosts", "a:2,b:2", "-n", "3", "--set", option)
     [probe] = lab.runs
     with pytest.raises(SystemExit):
@@ -308,7 +403,7 @@ def test_wrong_kernels_are_found(monkeypatch):
 
 @pytest.mark.parametrize("workers", [2, 16])
 def test_a_worker_that_gets_nothing_from_the_others_is_wrong(monkeypatch, workers):
-    """Here no step exchanges anything, and the hand-over comes after five."""
+    """Here no step exchanges anything, and auto switches to trickle after five steps."""
     rules = iter(5 * ["auto"] + 2 * ["trickle"])
     monkeypatch.setattr(auto_trial.rule_names, "running_rule", lambda: next(rules, None))
     monkeypatch.setattr(auto_trial, "DistributedDataParallel", lambda module: module)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
@@ -37,12 +39,14 @@ def plan(monkeypatch):
         link = {"there_mbit": 1000, "back_mbit": mbit, "latency_us": 0}
         monkeypatch.setattr(speed_trial, "_links", lambda *_: [link])
         *_, last = speed_trial.results(comm, "a", CPU)
+        run.speed = last["speed"]
         return last["speed"]["methods"], last["notes"]
 
     monkeypatch.setattr(speed_trial, "time", SimpleNamespace(monotonic=lambda: 0.0))
     monkeypatch.setattr(speed_trial, "_TIMED_SECONDS", 5.0)
     monkeypatch.setattr(speed_trial.unused_rule, "note_training", lambda: None)
     monkeypatch.setattr(speed_trial._Run, "choose_size", lambda _: (SIZES[3], 0.2, []))
+    monkeypatch.setattr(speed_trial._Run, "accumulate", lambda _, *found: found)
     monkeypatch.setattr(speed_trial._Run, "measure", measure)
     return run
 
@@ -68,6 +72,48 @@ def test_speedups_compare_throughput(plan):
     # 3.24M float32 gradients take 10.4 s at 10 Mbit/s.
     assert rows["plain DDP"]["step_seconds"] == pytest.approx(0.2 + 10.37, abs=0.01)
     assert rows["plain DDP"]["speedup"] == pytest.approx(2 * 0.2 / 10.57, rel=0.01)
+
+
+def test_r_compares_the_slowest_direction_with_the_first_hosts_step(plan):
+    plan(10, two_hosts())
+    assert plan.speed["ratio"] == pytest.approx(10.37 / 0.2, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("batch_seconds", "update_seconds", "batches"),
+    [(0.02, 0.01, 12), (0.055, 0.005, 4), (0.19, 0.01, 1), (2.0, 0.1, 1)],
+)
+def test_gradients_are_accumulated_for_about_a_quarter_of_a_second(
+    monkeypatch, batch_seconds, update_seconds, batches
+):
+    def seconds(_, size):
+        return size.accumulation * batch_seconds + update_seconds
+
+    monkeypatch.setattr(speed_trial, "_STEP_SECONDS", 0.25)
+    monkeypatch.setattr(speed_trial._Run, "_compute_seconds", seconds)
+    # The simulated timings replace this method's result.
+    accumulate = inspect.unwrap(speed_trial._Run.accumulate)
+    size, found = accumulate(speed_trial._Run(two_hosts(), CPU), SIZES[3], seconds(None, SIZES[3]))
+    assert (size, found) == (SIZES[3]._replace(accumulation=batches), seconds(None, size))
+
+
+def test_only_the_last_batch_of_a_step_synchronizes(monkeypatch):
+    events = []
+
+    @contextmanager
+    def no_sync():
+        events.append("no_sync")
+        yield
+        events.append("sync")
+
+    def wrap(module, *_):
+        module.no_sync = no_sync
+        module.norm.weight.register_hook(lambda _: events.append("backward"))
+        return module
+
+    monkeypatch.setattr(speed_trial, "_wrap", wrap)
+    speed_trial._Run(two_hosts(), CPU)._new_step(SIZES[0]._replace(accumulation=3), "qsgd")()
+    assert events == ["no_sync", "backward", "sync"] * 2 + ["backward"]
 
 
 def test_the_worker_with_the_least_time_left_decides_for_all(plan):
@@ -113,7 +159,8 @@ def test_float16_steps_scale_the_loss(monkeypatch):
         module.norm.weight.register_hook(lambda gradient: gradients.append(gradient.norm().item()))
         return module
 
-    speed_trial._network(SIZES[0])  # Building it later would change the first run's batch.
+    # Building the network later would change the first run's batch.
+    speed_trial._network(SIZES[0].width, SIZES[0].layers, SIZES[0].length)
     for precision in ("float32", "float16"):
         run = speed_trial._Run(two_hosts(), CPU)
         run.precision = precision

@@ -103,7 +103,7 @@ def _train(comm: Communicator, device: torch.device) -> dict[str, dict[str, Any]
             "tolerance": _QSGD_TOLERANCE,
             "how": f"the weights after {steps} steps with 4-bit gradients",
         },
-        "auto after its hand-over": {
+        "auto after switching to trickle": {
             "difference": missed,
             "how": f"the loss after {_TRICKLE_STEPS} steps with {rule}",
         },

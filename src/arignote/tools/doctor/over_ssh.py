@@ -1,13 +1,14 @@
 """The checks of `arignote doctor` and `arignote doctor --train` for hosts reached over ssh.
 
 Only problems that would stop a run or keep it from using its GPUs are reported as advice, with exit
-code 1. Performance issues and MPI problems are reported as notes.
+code 1. Performance issues and MPI problems are reported as notes. With `--train`, only the training
+tests decide the exit code, so everything that the other checks find is a note.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -15,11 +16,11 @@ from arignote.base import wording
 from arignote.base.errors import ArignoteError, UserError, sentences
 from arignote.config.settings import Launch
 from arignote.launch.host_facts import HostFacts
-from arignote.launch.host_problems import differences, shortages, unusable_gpus
+from arignote.launch.host_problems import differences, duplicate_hostnames, shortages, unusable_gpus
 from arignote.launch_common.hosts import Host
 from arignote.launch_common.mpirun import find_mpirun
 from arignote.ssh.job import Job
-from arignote.tools.doctor import checks, self_test
+from arignote.tools.doctor import checks, self_test, whole_runs
 from arignote.tools.doctor.checks import Diagnosis
 from arignote.tools.doctor.launching import Outcome, announce, run_probe, say_progress
 from arignote.tools.doctor.self_test import Trial
@@ -34,7 +35,21 @@ def examine(job: Job, *, timeout_seconds: float, link_seconds: float) -> Diagnos
     """Check the job's hosts with a test run, and then check MPI if it is installed."""
     announce(job)
     outcome = run_probe(job, _RULE, timeout_seconds=timeout_seconds, link_seconds=link_seconds)
-    results, advice = outcome.results(), outcome.errors()
+    found = _diagnose(job, outcome, timeout_seconds)
+    if not outcome.errors():
+        is_forwarded = outcome.results()["is_forwarded"]
+        found.mpi, notes = _examine_mpi(job.settings, found.hosts, is_forwarded, timeout_seconds)
+        found.notes += notes
+        clocks = found.mpi.pop("clocks", [])
+        if len(clocks) == len(found.hosts) > 1 and not notes:
+            for facts, ahead in zip(filter(None, found.hosts.values()), clocks, strict=True):
+                facts.clock_seconds = ahead
+    return found
+
+
+def _diagnose(job: Job, outcome: Outcome, timeout_seconds: float) -> Diagnosis:
+    """Return the facts, advice and notes that follow from a test run that inspected the hosts."""
+    results = outcome.results()
     names = list(results.get("hosts", [host.name for host in job.hosts]))
     if "hosts" not in results and len(names) > 1:
         results = _one_by_one(job, timeout_seconds)
@@ -42,20 +57,13 @@ def examine(job: Job, *, timeout_seconds: float, link_seconds: float) -> Diagnos
     found = Diagnosis(
         hosts={name: facts.get(name) for name in names},
         mpi={},
-        advice=[*advice, *unusable_gpus(facts)],
+        advice=[*outcome.errors(), *unusable_gpus(facts)],
         links=results.get("links", []),
         way=_way(outcome),
         workers=results.get("workers", []),
     )
     found.links_left_out = len(names) * (len(names) - 1) // 2 - len(found.links)
     found.notes += _notes(found, facts, results.get("shares", ""))
-    if not advice:
-        found.mpi, notes = _examine_mpi(job.settings, names, results, timeout_seconds)
-        found.notes += notes
-        clocks = found.mpi.pop("clocks", [])
-        if len(clocks) == len(names) > 1 and not notes:
-            for name, ahead in zip(names, clocks, strict=True):
-                facts[name].clock_seconds = ahead
     return found
 
 
@@ -105,7 +113,10 @@ def _notes(found: Diagnosis, facts: Mapping[str, HostFacts], shares: str) -> Ite
 
 
 def _examine_mpi(
-    settings: Launch, names: Sequence[str], results: Mapping[str, Any], timeout_seconds: float
+    settings: Launch,
+    hosts: Mapping[str, HostFacts | None],
+    is_forwarded: bool,
+    timeout_seconds: float,
 ) -> tuple[dict[str, Any], list[str]]:
     """Run a small MPI test job, and return facts about MPI and notes for the user.
 
@@ -116,8 +127,10 @@ def _examine_mpi(
             return {}, []
     except UserError as error:
         return {}, [str(error)]
-    settings, notes = _for_mpi(settings), []
-    if len(names) > 1 and results["is_forwarded"]:
+    settings, names, notes = _for_mpi(settings), list(hosts), []
+    if duplicates := list(duplicate_hostnames({name: its for name, its in hosts.items() if its})):
+        return {}, [sentences(line, _NOT_NEEDED) for line in duplicates]
+    if len(names) > 1 and is_forwarded:
         # MPI would hang at a firewall, or open the ports that the tunnel is meant to keep closed.
         settings, names = settings.model_copy(update={"hosts": [], "hostfile": ""}), names[:1]
         notes.append(
@@ -141,8 +154,13 @@ def _for_mpi(settings: Launch) -> Launch:
     return settings.model_copy(update={"launcher": "auto"})
 
 
-def try_training(job: Job, *, timeout_seconds: float) -> tuple[Trial, dict[str, str]]:
+def try_training(
+    job: Job, *, timeout_seconds: float, examines: bool
+) -> tuple[Trial, dict[str, str]]:
     """Test the kernels and training with `auto`, then run the MPI self-test if MPI works.
+
+    Args:
+        examines: whether to also check the hosts as `examine` does, and add the findings as notes.
 
     Returns:
         The results, and extra sections for a bug report, keyed by heading.
@@ -166,26 +184,39 @@ def try_training(job: Job, *, timeout_seconds: float) -> tuple[Trial, dict[str, 
         "Software of worker 0": results.get("software", ""),
         "Output of auto (this test switches to trickle even on a fast network)": outcome.text(),
     }
-    if trial.machines:
-        details |= _train_over_mpi(job, results, trial, timeout_seconds)
+    if not trial.machines:
+        # The workers did not start, and another run would only repeat the error.
+        return trial, details
+    names = [host.name for host in job.hosts][: trial.machines["hosts"]]
+    hosts: dict[str, HostFacts | None] = dict.fromkeys(names)
+    if examines:
+        # Use a separate run, so that its failure cannot fail the training test. The speed
+        # measurement times the network later.
+        probed = run_probe(job, _RULE, timeout_seconds=timeout_seconds)
+        found = _diagnose(job, probed, timeout_seconds)
+        trial.add_notes([*found.advice, *found.notes])
+        hosts = {name: found.hosts.get(name) for name in names}
+    facts, notes = _examine_mpi(job.settings, hosts, results["is_forwarded"], timeout_seconds)
+    trial.notes += notes
+    if "processes" in facts and not (notes and len(hosts) > 1):
+        details |= _train_over_mpi(job, trial)
     return trial, details
 
 
-def _train_over_mpi(
-    job: Job, results: Mapping[str, Any], trial: Trial, timeout_seconds: float
-) -> dict[str, str]:
+def _train_over_mpi(job: Job, trial: Trial) -> dict[str, str]:
     """Run the MPI self-test, add its results to `trial`, and return details for a bug report."""
-    names = [host.name for host in job.hosts][: trial.machines["hosts"]]
-    facts, notes = _examine_mpi(job.settings, names, results, timeout_seconds)
-    trial.notes += notes
-    if "processes" not in facts or (notes and len(names) > 1):
-        return {}
     try:
         theirs, details = self_test.try_training(_for_mpi(job.settings))
     except ArignoteError as error:
         theirs, details = Trial(problems=[str(error)]), {}
+    if any(whole_runs.NOT_SHARED in problem for problem in theirs.problems):
+        # That error's advice is meant for MPI, whereas the ssh launcher copies the files.
+        trial.notes.append(
+            "the additional tests over MPI were skipped, because each host has its own working "
+            "directory. This does not affect runs over ssh, which copy your files."
+        )
+        return details
     if not theirs.routes:
-        # The workers did not start, for example because the hosts do not share this directory.
         trial.notes += [
             sentences(f"training over MPI did not start: {one}", _NOT_NEEDED)
             for one in theirs.problems

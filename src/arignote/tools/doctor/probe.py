@@ -128,7 +128,8 @@ def _examine(
         facts.gpu_problem, facts.c_compiler = gpu_problem, find_c_compiler()
         hosts = dict(firsts.allgather_object([host, facts.model_dump()], _WHAT))
         yield {"hosts": hosts}
-        _progress(comm, "measuring the network between the hosts")
+        if task.link_seconds:
+            _progress(comm, "measuring the network between the hosts")
         links = speeds.measure_links(firsts, task.link_seconds, list(hosts))
         yield {"links": [link.model_dump() for link in links]}
         _progress(comm, "measuring the speed of each worker")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import io
 import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -40,6 +40,12 @@ class Trial:
     """The devices and software versions of each host."""
     speed: dict[str, Any] = field(default_factory=dict)
     """The results of `speed_trial.py`, or empty if the speed was not measured."""
+
+    def add_notes(self, findings: Iterable[str]) -> None:
+        """Add the findings as notes, unless a problem or a note already mentions them."""
+        for finding in findings:
+            if not any(finding in said for said in (*self.problems, *self.notes)):
+                self.notes.append(finding)
 
     def text(self) -> str:
         """Return the report as Markdown."""

@@ -154,7 +154,7 @@ def main(folder: Path, launch: Launch) -> None:
         comm.timeout_seconds = 60
         if not all(comm.allgather_object(folder.is_dir(), "the start")):
             raise UserError(
-                f"{folder} is not visible on all hosts. Run this command in a directory on a "
+                f"{folder} {whole_runs.NOT_SHARED}. Run this command in a directory on a "
                 "shared file system."
             )
         given = _SETTINGS | {f"launch.{key}": getattr(launch, key) for key in ("devices", "bind")}

@@ -54,6 +54,19 @@ def lines(speed: Mapping[str, Any]) -> list[str]:
             "The speedups compare tokens per second with the first row, and hold for this model "
             "and batch size only."
         )
+    if ratio := speed.get("ratio"):
+        number = f"{ratio:,.0f}" if ratio >= 10 else f"{ratio:.2g}"
+        remarks.append(
+            f"The communication-to-computation ratio (R) of this benchmark is {number}: "
+            "the time to send the uncompressed gradients, divided by the step time in the first "
+            "row. Jobs with a lower R gain more from additional hosts."
+        )
+    if _sends_uncompressed(methods):
+        remarks.append(
+            "qsgd did not quantize the gradients, because fewer bits were no faster during its "
+            "warm-up. It can still be faster than plain DDP, because its smaller gradient buckets "
+            "overlap better with the backward pass."
+        )
     if speed["links"]:
         remarks.append(
             "The bytes sent are per host, and are the theoretical minimum for plain DDP. trickle "
@@ -61,12 +74,23 @@ def lines(speed: Mapping[str, Any]) -> list[str]:
         )
     if any(row["is_calculated"] for row in methods.values()):
         remarks.append("Calculated rows are estimates from the bandwidth, not measurements.")
+    batch = f"{model['batch']} x {model['length']} tokens"
+    if model["accumulation"] > 1:
+        batch = f"{model['accumulation']} accumulated batches of {batch}"
     return [
         f"Training speed of a transformer with {model['parameters'] / 1e6:.3g}M parameters (AdamW, "
-        f"{model['precision']}, {model['batch']} x {model['length']} tokens per worker and step):",
+        f"{model['precision']}, {batch} per worker and step):",
         *("", markdown_table(rows), ""),
         *(f"- {remark}" for remark in remarks),
     ]
+
+
+def _sends_uncompressed(methods: Mapping[str, Any]) -> bool:
+    """Return whether qsgd chose 32 bits, and therefore sent as much data as plain DDP."""
+    # At 8 bits, qsgd sends about a quarter as much.
+    return "qsgd" in methods and bool(
+        methods["qsgd"]["sent_bytes"] > 0.9 * methods["plain DDP"]["sent_bytes"]
+    )
 
 
 def _cells(name: str, row: Mapping[str, Any]) -> list[str]:

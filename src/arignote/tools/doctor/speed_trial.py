@@ -2,7 +2,7 @@
 
 The workers train a small transformer on the first host alone, and then on all hosts with plain DDP,
 `qsgd` and `trickle`. Every decision is based on values that all ranks have gathered, so all ranks
-run the same number of steps.
+run the same number of steps. A step is one optimizer step, including its gradient accumulation.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import gc
 import os
 import time
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -44,7 +45,10 @@ _LINK_SECONDS = 10.0
 _TIMED_SECONDS = 5.0
 _MOST_STEPS = 200
 _SHORT_STEP_SECONDS = 0.05
-"""If a step is shorter than this, the next model size is tried."""
+"""If a step without gradient accumulation is shorter than this, the next model size is tried."""
+_STEP_SECONDS = 0.25
+"""Gradients are accumulated until a step takes about this long. Shorter steps would make the
+benchmark far more dependent on the network than a typical training job."""
 _VOCABULARY = 256
 
 
@@ -55,6 +59,8 @@ class Size(NamedTuple):
     layers: int
     batch: int
     length: int
+    accumulation: int = 1
+    """The number of batches per optimizer step."""
 
     def memory_bytes(self) -> int:
         """Return a generous estimate of the memory that training needs under any rule."""
@@ -99,7 +105,10 @@ def results(comm: Communicator, host: str, device: torch.device) -> Iterator[dic
     names = list(dict(comm.allgather_object([comm.peers[comm.rank].host, host], _WHAT)).values())
     hosts = len(names)
     size, slowest_seconds, notes = run.choose_size()
-    parameters = sum(one.numel() for one in _network(size).parameters())
+    size, slowest_seconds = run.accumulate(size, slowest_seconds)
+    parameters = sum(
+        one.numel() for one in _network(size.width, size.layers, size.length).parameters()
+    )
     model = size._asdict() | {"parameters": parameters, "precision": run.precision}
     rows: dict[str, dict[str, Any]] = {}
     found: dict[str, Any] = {"model": model, "links": [], "methods": rows}
@@ -118,6 +127,8 @@ def results(comm: Communicator, host: str, device: torch.device) -> Iterator[dic
         trickle = "trickle" if comm.size == hosts else "bsp/trickle"
         methods |= {"qsgd": _QSGD, trickle: _TRICKLE._replace(rule=trickle)}
         found["links"] = _links(comm, names)
+        # R, as the manual defines it: the time to send fp32 gradients over the compute time.
+        found["ratio"] = 4 * parameters / _slowest_rate(found["links"]) / alone["step_seconds"]
         if missing := hosts * (hosts - 1) // 2 - len(found["links"]):
             notes.append(f"there was no time to measure {quantity(missing, 'more network link')}")
         for name, row in zip(methods, _calculated(parameters, hosts, found["links"]), strict=True):
@@ -155,11 +166,16 @@ def _links(comm: Communicator, names: list[str]) -> list[dict[str, Any]]:
     return list(gathered[0])
 
 
+def _slowest_rate(links: list[dict[str, Any]]) -> float:
+    """Return the bandwidth of the slowest link and direction, in bytes per second."""
+    return float(min(min(link["there_mbit"], link["back_mbit"]) for link in links)) * 1e6 / 8
+
+
 def _calculated(
     parameters: int, hosts: int, links: list[dict[str, Any]]
 ) -> Iterator[dict[str, Any]]:
     """Yield a host's bytes and transfer time per step for plain DDP, 4-bit qsgd and trickle."""
-    rate = min(min(link["there_mbit"], link["back_mbit"]) for link in links) * 1e6 / 8
+    rate = _slowest_rate(links)
     round_trip = 2e-6 * max(link["latency_us"] for link in links)
     copies = 2 * (hosts - 1) / hosts
     for share in (4 * copies, 4.25 / 8 * copies, (hosts - 1) / SPARSEST):
@@ -168,12 +184,10 @@ def _calculated(
 
 
 @lru_cache(maxsize=1)
-def _network(size: Size) -> nn.Module:
+def _network(width: int, layers: int, length: int) -> nn.Module:
     """Return a transformer whose weights are equal on all hosts, so that none have to be sent."""
-    heads = max(size.width // 64, 1)
-    module = Decoder(
-        _VOCABULARY, size.length, layers=size.layers, width=size.width, heads=heads, dropout=0.0
-    )
+    heads = max(width // 64, 1)
+    module = Decoder(_VOCABULARY, length, layers=layers, width=width, heads=heads, dropout=0.0)
     generator = torch.Generator().manual_seed(0)
     for weight in (one.detach() for one in module.parameters() if one.ndim > 1):
         # Unlike normally distributed values, random integers do not depend on the CPU's model.
@@ -209,10 +223,7 @@ class _Run:
         if any(comm.allgather_object(not gpu and accelerator.available(), _WHAT)):
             notes.append("the speed was measured on CPUs, because not every worker uses a GPU")
         for size, larger in zip(_SIZES, [*_SIZES[1:], None], strict=True):
-            step = self._new_step(size)
-            # Use the faster of two timings, so that one slow step does not keep the model small.
-            seconds = min(self._time(step, untimed, 1) for untimed in (1, 0))
-            del step
+            seconds = self._compute_seconds(size)
             if larger is None or seconds >= _SHORT_STEP_SECONDS:
                 break
             if larger.memory_bytes() > free:
@@ -222,6 +233,26 @@ class _Run:
                 )
                 break
         return size, seconds, notes
+
+    def accumulate(self, size: Size, seconds: float) -> tuple[Size, float]:
+        """Add gradient accumulation to `size`, and return it with the slowest worker's step time.
+
+        Args:
+            seconds: the slowest worker's step time without accumulation.
+        """
+        # The first estimate is too low, because a step updates the weights only once.
+        for _ in range(2):
+            batches = max(round(size.accumulation * _STEP_SECONDS / seconds), 1)
+            if batches != size.accumulation:
+                size = size._replace(accumulation=batches)
+                seconds = self._compute_seconds(size)
+        return size, seconds
+
+    def _compute_seconds(self, size: Size) -> float:
+        """Return the slowest worker's step time without any communication."""
+        step = self._new_step(size)
+        # Use the faster of two timings, so that one slow step does not distort the result.
+        return min(self._time(step, untimed, 1) for untimed in (1, 0))
 
     def measure(self, method: Method, size: Size, ranks: list[int]) -> dict[str, Any]:
         """Train a new model on `ranks`, time it after a warm-up, and return a report row."""
@@ -258,20 +289,28 @@ class _Run:
     ) -> Callable[[], None]:
         """Return a function that trains a new model for one step, without DDP if `rule` is None."""
         device, dtype = self._device, getattr(torch, self.precision)
-        module = copy.deepcopy(_network(size)).to(device)
+        module = copy.deepcopy(_network(size.width, size.layers, size.length)).to(device)
         if rule is not None:
             module = _wrap(module, rule, group)
         # A fused step takes just as long if the loss scaler skips the update.
         optimizer = torch.optim.AdamW(module.parameters(), lr=1e-4, fused=True)
         scaler = torch.amp.GradScaler(device.type, 1024.0, enabled=dtype == torch.float16)
 
-        def step() -> None:
+        no_sync = getattr(module, "no_sync", nullcontext)
+
+        def backward() -> None:
             tokens = torch.randint(_VOCABULARY, (size.batch, size.length + 1), device=device)
-            optimizer.zero_grad()
             with torch.autocast(device.type, dtype, enabled=dtype != torch.float32):
                 scores = module(tokens[:, :-1]).flatten(0, 1)
                 loss = nn.functional.cross_entropy(scores, tokens[:, 1:].flatten())
-            scaler.scale(loss).backward()  # type: ignore[no-untyped-call]
+            scaler.scale(loss / size.accumulation).backward()  # type: ignore[no-untyped-call]
+
+        def step() -> None:
+            optimizer.zero_grad()
+            for _ in range(size.accumulation - 1):
+                with no_sync():
+                    backward()
+            backward()
             scaler.step(optimizer)
             scaler.update()
 

@@ -30,6 +30,8 @@ or a missing gradient.
 REFERENCE = "reference"
 """The directory of the single-process reference run."""
 SCRIPTS = {"a DDP script": "ddp_script", "an FSDP script": "fsdp_script"}
+NOT_SHARED = "is not visible on all hosts"
+"""Part of the error that the workers raise if they do not share the test's directory."""
 BATCH = 4
 _STEPS, _KILLED_AT = 8, 4
 
