@@ -65,3 +65,8 @@ def test_the_checksum_for_gpus_sees_signs_positions_and_the_last_byte():
     variants = values, -values, swapped, torch.cat([values[:-1], -values[-1:]])
     assert len(set(map(mixed_sum, variants))) == len(variants)
     assert mixed_sum(values[1:]) == mixed_sum(values[1:].clone())
+
+
+def test_the_checksum_for_gpus_tells_a_word_from_its_complement():
+    labels = torch.zeros(4, dtype=torch.int64)
+    assert mixed_sum(labels) != mixed_sum(labels.index_fill(0, torch.tensor(0), -1))

@@ -27,6 +27,11 @@ def local_checksum(tensor: Tensor) -> int:
 
 def mixed_sum(tensor: Tensor) -> int:
     """Return a position-dependent checksum of a tensor's bytes, using only PyTorch operations."""
+    return int(mixed_sum_on_device(tensor))
+
+
+def mixed_sum_on_device(tensor: Tensor) -> Tensor:
+    """Return `mixed_sum` as an int64 scalar on the tensor's device, without waiting for it."""
     dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
     data = dense.as_strided([dense.numel()], [1]).view(torch.uint8)
     total = torch.zeros((), dtype=torch.int64, device=data.device)
@@ -36,9 +41,15 @@ def mixed_sum(tensor: Tensor) -> int:
         words.view(torch.uint8)[: len(piece)].copy_(piece)
         words += torch.arange(start, start + len(words), device=data.device).mul_(_MIXER)
         for _ in range(2):
-            words.bitwise_xor_(words >> 32).mul_(_MIXER)
-        total += words.sum()
-    return int(total)
+            _fold_(words).mul_(_MIXER)
+        total += _fold_(words).sum()
+    return total
+
+
+def _fold_(words: Tensor) -> Tensor:
+    """XOR the upper half of each 64-bit word into its lower half, which loses no information."""
+    # The shift copies the sign bit. Without the mask, 0 and -1 would give the same result.
+    return words.bitwise_xor_((words >> 32).bitwise_and_(0xFFFFFFFF))
 
 
 def set_aside(buffer: Tensor) -> Tensor:
