@@ -61,6 +61,17 @@ def stays_plain(model: str, reason: str, rule: str) -> str:
     return f"{rule} has no effect on {model} because {reason}. The model trains with plain DDP."
 
 
+def buffers_are_slow(model: str, names: Sequence[str], size_bytes: int, seconds: float) -> str:
+    """Return the warning about DDP's broadcast of the buffers `names`, given largest first."""
+    more = f" and {len(names) - 3:,} more" if names[3:] else ""
+    return (
+        f"{model} broadcasts {size_bytes / 1e6:,.2f} MB of buffers in each step, which takes about "
+        f"{seconds:,.2f} s on this network: {', '.join(names[:3])}{more}. Buffers are sent "
+        "uncompressed. If the other workers do not need rank 0's values, pass "
+        "broadcast_buffers=False to DistributedDataParallel."
+    )
+
+
 def gradients_travel(
     model: str, bits: int, sent_bytes: float, obstacle: str | None, *, is_fixed: bool
 ) -> str:
@@ -429,7 +440,8 @@ def exchanges_itself(option: str) -> str:
     """Return the warning that the rule has no effect because the script bypasses DDP."""
     return (
         f"{option} has had no effect so far, because the script exchanges tensors itself instead "
-        "of using DistributedDataParallel"
+        "of using DistributedDataParallel. If the script averages its own gradients, they are sent "
+        "uncompressed."
     )
 
 

@@ -181,4 +181,5 @@ def test_a_script_may_average_its_own_gradients(cli, how, rule, agree):
     assert weight_marks.agree([mark.name for mark in control.iterdir()], 2) == agree
     exchanges = how in ("averages", "at first")
     assert first.stderr.count("has had no effect so far, because") == exchanges
+    assert first.stderr.count("its own gradients, they are sent uncompressed") == exchanges
     assert ("are not training together" in first.stderr) != exchanges

@@ -44,6 +44,7 @@ WORDS = {
         "self.buffer_hook",
         "self.forward_sync_buffers",
         "self.modules_buffers",
+        "self.named_module_buffers",
         "self.skip_all_reduce_unused_params",
     ],
     "torch.optim.lr_scheduler": ["_opt_called"],

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import inspect
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from arignote.base.internals.assumptions import assumption, works
@@ -93,6 +93,17 @@ class Rule(Protocol):
 
     def send_buffers(self, send: Callable[[], None]) -> None:
         """Run DDP's broadcast of the module's buffers by calling `send`."""
+
+    def broadcast_buffers(
+        self,
+        ddp: Any,
+        buffers: Mapping[str, torch.Tensor],
+        send: Callable[[list[torch.Tensor]], None],
+    ) -> None:
+        """Make `buffers` equal on all ranks, by calling `send` with the tensors to broadcast.
+
+        All ranks call this, including those that skip `send_buffers` under `join()`.
+        """
 
 
 class _Slot:
@@ -219,6 +230,12 @@ def build_reducer_anew(ddp: Any) -> None:
     ddp._ddp_init_helper()
 
 
+def _has_names_of_buffers(ddp: Any) -> bool:
+    """Return whether DDP's list and dictionary of buffers match. A script may change the list."""
+    named = getattr(ddp, "named_module_buffers", {})
+    return list(map(id, named.values())) == list(map(id, ddp.modules_buffers))
+
+
 def _patches_for(rule: Rule) -> list[Patch]:
     """Return the DDP patches that call the methods of `rule`.
 
@@ -305,6 +322,18 @@ def _patches_for(rule: Rule) -> list[Patch]:
 
         return not_compiled(send_buffers)
 
+    def wrap_coalesced(original: Any) -> Any:
+        def broadcast(ddp: Any, tensors: Any, *arguments: Any, **options: Any) -> None:
+            def send(chosen: list[torch.Tensor]) -> None:
+                original(ddp, chosen, *arguments, **options)
+
+            if tensors is getattr(ddp, "modules_buffers", None) and _has_names_of_buffers(ddp):
+                rule.broadcast_buffers(ddp, ddp.named_module_buffers, send)
+            else:
+                send(tensors)
+
+        return not_compiled(broadcast)
+
     constructor = Patch(_ddp, "__init__", wrap_constructor)
     if not works(HOOKS):
         return [constructor]
@@ -314,6 +343,7 @@ def _patches_for(rule: Rule) -> list[Patch]:
         Patch(_ddp, "_lazy_init", wrap_first_forward),
         Patch(_ddp, "_match_all_reduce_for_bwd_pass", wrap_joined_pass),
         Patch(_ddp, "_sync_buffers", wrap_buffers),
+        Patch(_ddp, "_distributed_broadcast_coalesced", wrap_coalesced),
         Patch(_dist, "_register_comm_hook", wrap_registration),
         Patch(lambda: _dist().utils, "_sync_params_and_buffers", wrap_broadcast),
     ]
@@ -327,6 +357,7 @@ def _names_are_in_use() -> bool:
     return (
         calls(_ddp()._pre_forward, "_lazy_init")
         and calls(_ddp()._pre_forward, "_sync_buffers")
+        and calls(_ddp()._default_broadcast_coalesced, "_distributed_broadcast_coalesced")
         and calls(_ddp()._match_all_reduce_for_bwd_pass, "_run_comm_hook")
         and calls(_ddp().register_comm_hook, "_register_comm_hook")
         and calls(_dist().utils._sync_module_states, "_sync_params_and_buffers")

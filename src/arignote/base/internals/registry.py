@@ -29,13 +29,16 @@ REASONS: dict[str, dict[str, str]] = {
         "*Rendezvous*": "next_rendezvous",
         "multiprocessing": "spawnv_passfds",
     },
+    "Make a forwarded process group look like the NCCL group that the script asked for": {
+        "torch": "get_backend split_group _process_group_name",
+    },
     "Give NCCL and DeepSpeed process groups the same default timeout as gloo groups": {
         "torch": "_get_default_timeout _new_process_group_helper",
         "deepspeed": "default_pg_timeout",
     },
     "Replace DDP's gradient synchronization with a rule": {
         _DDP: "__init__ __setstate__ _ddp_init_helper _lazy_init _pre_forward _sync_buffers "
-        "_match_all_reduce_for_bwd_pass",
+        "_distributed_broadcast_coalesced _match_all_reduce_for_bwd_pass",
         "torch": "_register_comm_hook _sync_params_and_buffers",
     },
     "Monitor the script's collective calls, and make barriers wait for file sync": {

@@ -10,7 +10,7 @@ import math
 import os
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -33,6 +33,7 @@ from arignote.drop_in.unsupported import sharding
 from arignote.session.record import of_process
 
 if TYPE_CHECKING:
+    from arignote.drop_in.ddp.buffer_broadcast import BufferBroadcast, Send
     from arignote.drop_in.qsgd.route import Route
     from arignote.drop_in.speedup.step_timer import Meter
 
@@ -54,6 +55,8 @@ class _Qsgd:
     def __init__(self) -> None:
         self._host_groups = weakref.WeakKeyDictionary[Any, Any]()
         """Maps each process group of all workers to the subgroup of this host's workers."""
+        self._broadcasts: weakref.WeakKeyDictionary[Any, BufferBroadcast | None]
+        self._broadcasts = weakref.WeakKeyDictionary()
         # Optimizer steps before any DDP wrapper is used may mean that each worker trains alone.
         self._watch = register_optimizer_step_pre_hook(self._note_step)
         self._first_step: float | None = None
@@ -104,6 +107,24 @@ class _Qsgd:
         else:
             self._meter.timed("exchange", send)
 
+    def broadcast_buffers(self, ddp: Any, buffers: Mapping[str, torch.Tensor], send: Send) -> None:
+        broadcast = self._broadcast_of(ddp)
+        if broadcast is None:
+            send(list(buffers.values()))
+            return
+        with collectives.within_rule():
+            broadcast.run(buffers, send)
+
+    def _broadcast_of(self, ddp: Any) -> BufferBroadcast | None:
+        """Return the buffer broadcast of a DDP module, or None if its workers share one host."""
+        if ddp not in self._broadcasts:
+            from arignote.drop_in.ddp.buffer_broadcast import BufferBroadcast
+
+            group = ddp.process_group
+            spans_hosts = _spans_hosts(group)
+            self._broadcasts[ddp] = BufferBroadcast(group, ddp.device) if spans_hosts else None
+        return self._broadcasts[ddp]
+
     def hook_for(self, wrapper: Wrapper) -> CommHook | None:
         if not _spans_hosts(wrapper.group):
             self.stays_plain(wrapper, "all of its workers are on the same host")
@@ -115,7 +136,7 @@ class _Qsgd:
         self._meter = meter()
         host_group = self._host_groups.get(wrapper.group) if _wants_host_group(wrapper) else None
         route = Route(wrapper.group, _hosts_of(wrapper.group), host_group)
-        return _Passes(wrapper, route, self._meter).average
+        return _Passes(wrapper, route, self._meter, self._broadcast_of(wrapper.ddp)).average
 
     def stays_plain(self, wrapper: Wrapper, reason: str) -> None:
         self._note_use()
@@ -143,7 +164,9 @@ class _Qsgd:
 class _Passes:
     """Wraps one DDP module's qsgd hook with stall detection, timing and weight checks."""
 
-    def __init__(self, wrapper: Wrapper, route: Route, meter: Meter) -> None:
+    def __init__(
+        self, wrapper: Wrapper, route: Route, meter: Meter, buffers: BufferBroadcast | None
+    ) -> None:
         from arignote.drop_in.auto import handover, trial
         from arignote.drop_in.checks import weight_check
         from arignote.drop_in.ddp.hook import Hook
@@ -151,6 +174,7 @@ class _Passes:
 
         self._wrapper = wrapper
         self._meter = meter
+        self._buffers = buffers
         self._has_all = wrapper.group.size() == dist.get_world_size()
         self._last_index = math.inf
         self._mail = weight_check.mail()
@@ -202,7 +226,13 @@ class _Passes:
             )
         if self._has_all and not optimizers.created and internals.is_in_backward():
             self._meter.after_step(self._hook)  # The script updates its weights by hand.
-        self._meter.note_pass(self._driver.choice.settled)
+        choice = self._driver.choice
+        self._meter.note_pass(choice.settled)
+        if self._buffers is not None:
+            # Only rank 0 warns, and not while `auto` may still switch to a rule without broadcasts.
+            timing = choice.settled if self._driver.route.rank == 0 else None
+            step_seconds = timing.step if timing else None
+            self._buffers.on_pass(self._wrapper.name, step_seconds, choice.bytes_per_second)
 
     def _begin(self, ddp: Any) -> None:
         from arignote.drop_in.auto import fallback, handover

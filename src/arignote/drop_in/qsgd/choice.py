@@ -58,6 +58,11 @@ class BitWidthTuner:
         self._tried: dict[int, Timing] = {}
         self._windows = 0
 
+    @property
+    def bytes_per_second(self) -> float | None:
+        """The bandwidth of the network, or None if it has not been measured."""
+        return self._link.bytes_per_second if self._link else None
+
     def explain(self, timing: Timing) -> Timing:
         """Return `timing` with estimates of the network delay. All ranks must call this."""
         if self._measure is None:
