@@ -57,7 +57,7 @@ def test_qsgd(hosts, gpus, way):
     ]
     _, found = hosts.train("--rule qsgd", cases, gpus=gpus, way=way)
     assert_like_one_process(cases, found)
-    assert found[0][0]["backend"] == ("arignote" if way == TUNNEL else "nccl")
+    assert found[0][0]["backend"] == "nccl"
 
 
 @pytest.mark.parametrize(("gpus", "way"), [(1, TUNNEL), (2, "directly")])

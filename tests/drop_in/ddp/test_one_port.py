@@ -30,7 +30,7 @@ def test_nccl_stays_within_a_host(cli, rule, sizes):
         "gathered": [1, 2, 3],
         "received": 3,
         "means": [1.5, 2, 2],
-        "backends": ["nccl", "arignote", "arignote"],
+        "backends": ["nccl", "nccl", "cpu:gloo,cuda:nccl"],
         "sizes of NCCL's communicators": [sizes, sizes, []],
         "connected at once": ["cuda:0", "", ""],
         "devices after a load": ["cuda", "cpu"],

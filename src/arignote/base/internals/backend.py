@@ -43,6 +43,8 @@ ALL_GATHER_OPERATOR, REDUCE_SCATTER_OPERATOR = "_allgather_base_", "_reduce_scat
 _PRIVATE_METHODS = {
     "get_backend": "_get_backend",
     "has_backend_hooks": "_has_hooks",
+    "start_coalescing": "_start_coalescing",
+    "end_coalescing": "_end_coalescing",
     "start_counting": "_set_sequence_number_for_group",
     "collectives_so_far": "_get_sequence_number_for_group",
     "set_timeout": "_set_default_timeout",

@@ -96,15 +96,15 @@ def patch_of_gloo(address: str, redirect: Redirect) -> Patch:
     return Patch(lambda: _dist.ProcessGroupGloo, "__init__", wrap)
 
 
-def patch_of_new_group(changes: Callable[[dict[str, Any]], dict[str, Any]]) -> Patch:
-    """Return a patch that overrides arguments of `new_group` with `changes(arguments)`."""
+def patch_of_new_group(around: Callable[[Callable[..., Any], dict[str, Any]], Any]) -> Patch:
+    """Return a patch that routes `new_group` through `around(original, arguments)`."""
 
     def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
         def new_group(*arguments: Any, **options: Any) -> Any:
             given = inspect.signature(original).bind(*arguments, **options).arguments
             if given.get("ranks") is not None:
                 given["ranks"] = list(given["ranks"])
-            return original(**given | changes(given))
+            return around(original, given)
 
         return new_group
 

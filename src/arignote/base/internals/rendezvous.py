@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -11,7 +12,7 @@ from traceback import walk_stack
 from typing import Any, NamedTuple
 
 from arignote.base.internals.patches import Patch
-from arignote.base.lazy import LazyModule
+from arignote.base.lazy import LazyModule, torch
 
 _dist: Any = LazyModule("torch.distributed")
 _RENDEZVOUS = "torch.distributed.elastic.rendezvous"
@@ -80,6 +81,70 @@ def patches_of_default_timeout(least: Callable[[], timedelta]) -> list[Patch]:
         *_patch_if_there(_dist.distributed_c10d, "_get_default_timeout", timeout_of),
         *_patch_if_there(_dist.distributed_c10d, "_new_process_group_helper", create),
     ]
+
+
+def patches_of_backend_name(rename: Callable[[Any, str], str]) -> list[Patch]:
+    """Return patches that make `get_backend` return `rename(group, name)` to the script.
+
+    Torch and Arignote still get the true name, from which they choose how to use the group.
+    """
+    is_compiling = torch.compiler.is_compiling
+
+    @functools.cache
+    def wrap(original: Callable[[Any], str]) -> Callable[[Any], str]:
+        @functools.wraps(original)
+        def get_backend(group: Any = None) -> str:
+            name = original(group)
+            if name != "arignote" or is_compiling():
+                return name
+            caller = sys._getframe(1).f_globals
+            package = str(caller.get("__package__") or caller.get("__name__")).partition(".")[0]
+            return name if package in ("torch", "arignote") else rename(group, name)
+
+        return get_backend
+
+    owners = (lambda: torch.distributed, lambda: torch.distributed.distributed_c10d)
+    return [Patch(owner, "get_backend", wrap) for owner in owners]
+
+
+class Split(NamedTuple):
+    """The arguments of a `split_group` call, and the conventions of this version of torch."""
+
+    given: dict[str, Any]
+    sorts_ranks: bool
+    for_others: Any
+    """What `split_group` returns on a rank that is in none of the new groups."""
+
+
+def patches_of_split(around: Callable[[Callable[[], Any], Split], Any]) -> list[Patch]:
+    """Return patches that route `split_group` through `around(original, split)`."""
+
+    def split_group(original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        given = inspect.signature(original).bind(*arguments, **options).arguments
+        names = inspect.unwrap(original).__code__.co_names
+        for_others = _dist.GroupMember.NON_GROUP_MEMBER if "NON_GROUP_MEMBER" in names else None
+        split = Split(given, "sorted" in names, for_others)
+        return around(functools.partial(original, *arguments, **options), split)
+
+    modules = torch.distributed, _dist.distributed_c10d
+    return [
+        one for module in modules for one in _patch_if_there(module, "split_group", split_group)
+    ]
+
+
+def new_named_group(name: str, ranks: list[int], **options: Any) -> Any:
+    """Create a process group with `ranks` in the given order. Only its members call this.
+
+    Torch derives a name from the number of groups that a worker has, so members may disagree on it.
+    """
+    c10d = _dist.distributed_c10d
+    if ranks != sorted(ranks):
+        options["sort_ranks"] = False
+    naming = Patch(lambda: c10d, "_process_group_name", lambda _: lambda *_, **__: name).hold()
+    try:
+        return c10d._new_group_with_tag(ranks, use_local_synchronization=True, **options)
+    finally:
+        naming.remove()
 
 
 def _patch_if_there(module: Any, name: str, around: Callable[..., Any]) -> list[Patch]:

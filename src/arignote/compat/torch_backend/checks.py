@@ -14,7 +14,7 @@ from arignote.compat.torch_backend.reduction import AVG, OPERATIONS, SUM
 
 def operation(opts: Any, tensors: Sequence[Tensor]) -> int:
     """Check that `opts.reduceOp` supports these tensors, and return its integer value."""
-    number = int(opts.reduceOp.op)
+    number = SUM if factor(opts) is not None else int(opts.reduceOp.op)
     if number not in OPERATIONS:
         known = ", ".join(name for name, _ in OPERATIONS.values())
         raise UserError(f"expected one of ReduceOp.{known}, but got {opts.reduceOp.op}")
@@ -34,6 +34,14 @@ def operation(opts: Any, tensors: Sequence[Tensor]) -> int:
                 f"Cannot use ReduceOp.{name} with {tensor.dtype}. Use ReduceOp.SUM instead."
             )
     return number
+
+
+def factor(opts: Any) -> Tensor | float | None:
+    """Return the factor by which NCCL's `PREMUL_SUM` multiplies each input, or else None."""
+    if opts.reduceOp.op != torch.distributed.ReduceOp.PREMUL_SUM:
+        return None
+    found: Tensor | float = opts.reduceOp.__getstate__()[1]
+    return found.reshape(()) if isinstance(found, Tensor) else found
 
 
 def dense(call: str, *tensors: Tensor) -> None:

@@ -62,8 +62,10 @@ class Group(Members):
         operation, (first, *others) = checks.operation(opts, tensors), tensors
         if others or not first.is_sparse:
             checks.dense("all_reduce", first)
+        factor = checks.factor(opts)
 
         def job() -> None:
+            _scale_(tensors, factor)
             if others:
                 combine(tensors, operation, first)
             self._collectives.all_reduce(first, operation)
@@ -76,15 +78,29 @@ class Group(Members):
     def allreduce_coalesced(self, tensors: Any, opts: Any) -> Completed:
         """All-reduce each tensor separately, in place."""
         operation = checks.operation(opts, tensors)
-        calls = [(tensor, operation) for tensor in tensors]
-        return self._run(partial(_call_each, self._collectives.all_reduce, calls), tensors, opts)
+        own, factor = list(tensors), checks.factor(opts)
+
+        def job() -> None:
+            _scale_(own, factor)
+            for tensor in own:
+                self._collectives.all_reduce(tensor, operation)
+
+        return self._run(job, tensors, opts)
 
     @collective("reduce_", c10d.ReduceOptions)
     def reduce(self, tensors: Any, opts: Any) -> Completed:
         """Reduce the tensors of all ranks into the root's tensor."""
         tensor, operation = checks.single("reduce", tensors), checks.operation(opts, tensors)
         root = checks.member("reduce", opts.rootRank, self._size)
-        return self._run(partial(self._collectives.reduce, tensor, operation, root), tensors, opts)
+        factor = checks.factor(opts)
+
+        def job() -> None:
+            # Only the root's tensor may change.
+            own = tensor if factor is None or self._rank == root else tensor.clone()
+            _scale_([own], factor)
+            self._collectives.reduce(own, operation, root)
+
+        return self._run(job, tensors, opts)
 
     @collective("broadcast_", c10d.BroadcastOptions)
     def broadcast(self, tensors: Any, opts: Any) -> Completed:
@@ -188,7 +204,13 @@ class Group(Members):
         calls = [(one, list(inputs), operation) for one, inputs in zip(outputs, lists, strict=True)]
         for output, inputs, _ in calls:
             checks.parts("reduce_scatter", inputs, output, self._rank, self._size)
-        job = partial(_call_each, self._collectives.reduce_scatter, calls)
+        factor = checks.factor(opts)
+
+        def job() -> None:
+            for output, inputs, _ in calls:
+                scaled = inputs if factor is None else [one * factor for one in inputs]
+                self._collectives.reduce_scatter(output, scaled, operation)
+
         return self._run(job, outputs, opts, [one for inputs in lists for one in inputs])
 
     def _reduce_scatter_wholes(self, outputs: Any, inputs: Any, opts: Any) -> Completed:
@@ -327,6 +349,12 @@ class Group(Members):
 def _call_each(method: Callable[..., None], calls: Sequence[tuple[Any, ...]]) -> None:
     for arguments in calls:
         method(*arguments)
+
+
+def _scale_(tensors: Sequence[Tensor], factor: Tensor | float | None) -> None:
+    if factor is not None:
+        for tensor in tensors:
+            tensor.mul_(factor)
 
 
 def _store_message(vector: Tensor, tensor: Tensor) -> None:

@@ -24,7 +24,7 @@ from arignote.compat.torch_backend.dispatch import NamedGroup, placeholder, regi
 from arignote.compat.torch_backend.group_rendezvous import connect
 from arignote.compat.torch_backend.monitor import monitored_barrier
 from arignote.compat.torch_backend.on_gpus import OnGPUs
-from arignote.compat.torch_backend.work import WorkQueue
+from arignote.compat.torch_backend.work import Batch, Completed, WorkQueue
 
 _EXIT_SECONDS = 5.0
 """How long to wait at exit for operations that the script started but never waited for."""
@@ -76,6 +76,8 @@ class Members(NamedGroup):
         self._sequence_number = self._split_count = 0
         self.pre_hooks: dict[int, Callable[[Any], None]] = {}
         self.post_hooks: dict[int, Callable[[Any], None]] = {}
+        self.coalesced: list[Completed] | None = None
+        """The operations of the open coalescing context, if there is one."""
         self.hooked_calls = itertools.count(1)
         self.dispatching = NamedGroup(rank, size, name)
         self.owner = self.dispatching.owner = weakref.ref(self)
@@ -121,6 +123,15 @@ class Members(NamedGroup):
 
     def unregister_post_hook(self, hook_id: int) -> None:
         self.post_hooks.pop(hook_id, None)
+
+    def start_coalescing(self, device: torch.device) -> None:
+        """Begin a coalescing context, as NCCL allows. Its operations still start one by one."""
+        self.coalesced = []
+
+    def end_coalescing(self, device: torch.device) -> Batch:
+        """End the coalescing context, and return one handle for all of its operations."""
+        works, self.coalesced = self.coalesced or [], None
+        return Batch(works)
 
     def start_counting(self) -> None:
         """Do nothing, because the collective sequence number starts at 0 on every rank."""

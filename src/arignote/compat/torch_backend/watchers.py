@@ -35,6 +35,15 @@ def kind_of(operator: str) -> str:
 
 def start(method: Callable[..., Completed], kind: str, group: Any, *arguments: Any) -> Completed:
     """Start a collective with NCCL if possible, or else call `method` with profiling and hooks."""
+    work = _start(method, kind, group, arguments)
+    if group.coalesced is not None:
+        group.coalesced.append(work)
+    return work
+
+
+def _start(
+    method: Callable[..., Completed], kind: str, group: Any, arguments: tuple[Any, ...]
+) -> Completed:
     if group.on_gpus.is_possible:
         seconds = backend.timeout_of(group.options).total_seconds()
         queued: Completed | None = group.on_gpus.start(method.__name__, arguments, seconds)

@@ -154,6 +154,27 @@ class Transfer(Completed):
     _source_rank = source_rank
 
 
+@not_compiled
+class Batch(Completed):
+    """A `Work` handle for the operations that were started within one coalescing context."""
+
+    def __init__(self, works: Sequence[Completed]) -> None:
+        super().__init__()
+        self._works = works
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        """Wait for each operation and raise the first error, if any."""
+        for work in self._works:
+            work.wait(timeout)
+        return True
+
+    def is_completed(self) -> bool:
+        return all(work.is_completed() for work in self._works)
+
+    def exception(self) -> BaseException | None:
+        return next(filter(None, (work.exception() for work in self._works)), None)
+
+
 def _run_on_devices(
     job: Callable[[], None], ready: Mapping[torch.device, Mark], streams: Sequence[SideStream]
 ) -> None:

@@ -34,7 +34,7 @@ from arignote.drop_in import precompile
 from arignote.drop_in.checks import same_batches, unused_rule
 from arignote.drop_in.ddp import lightning_sigterm, patches, with_qsgd
 from arignote.drop_in.frameworks import accelerate, lightning, resuming, ultralytics
-from arignote.drop_in.groups import isolated_hosts, own_address, process_group
+from arignote.drop_in.groups import backend_name, isolated_hosts, own_address, process_group
 from arignote.drop_in.unsupported import has_our_launcher, refuse_fsdp1, rule_option, stop
 from arignote.session.no_exchange_warning import at_normal_exit
 from arignote.session.record import of_process
@@ -53,6 +53,7 @@ def install() -> None:
     if has_rule or is_forwarding_asked():
         keep_on_loopback()
         store_patch.hold()
+        backend_name.install()
         for patch in internals.patches_of_process_group(process_group.init_process_group):
             patch.hold()
     if has_our_launcher():

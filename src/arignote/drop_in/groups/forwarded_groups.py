@@ -7,7 +7,7 @@ itself. A group within one host uses the backend that the script asked for.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -19,8 +19,9 @@ from arignote.base.internals import Holder
 from arignote.base.internals.gloo import patch_of_new_group
 from arignote.comm.base import Communicator
 from arignote.comm.rendezvous import dist
+from arignote.drop_in.groups import backend_name
+from arignote.drop_in.groups.backend_name import OURS
 
-_OURS = "arignote"
 _patch = Holder()
 
 
@@ -62,11 +63,39 @@ def prepare(workers: Communicator, given: Mapping[str, Any]) -> dict[str, Any]:
     global _patch
     _patch.remove()
     backend = backend_of(given)
-    needs_ours = any(workers.allgather_object(opens_ports(backend), "init_process_group"))
+    own = [opens_ports(backend), would_use_nccl(backend)]
+    opens, uses_nccl = zip(*workers.allgather_object(own, "init_process_group"), strict=True)
+    # Scripts choose their collectives by the name, so it must say NCCL on all ranks or on none.
+    backend_name.of_default_group = _name_of_nccl(backend) if all(uses_nccl) else None
     asked = backend or dist.Backend.UNDEFINED
-    _patch = patch_of_new_group(partial(_subgroup, workers, asked, gpu_of(given))).hold()
+    _patch = patch_of_new_group(partial(_new_group, workers, asked, gpu_of(given))).hold()
     # With a `device_id`, DeviceMesh would split the default group instead of creating new ones.
-    return {"backend": _OURS if needs_ours else backend, "pg_options": None, "device_id": None}
+    return {"backend": OURS if any(opens) else backend, "pg_options": None, "device_id": None}
+
+
+def _name_of_nccl(backend: str | None) -> str:
+    """Return the name that the script sees for a backend that would use NCCL."""
+    return "nccl" if backend in (None, "", dist.Backend.UNDEFINED) else str(backend).lower()
+
+
+def _new_group(
+    workers: Communicator,
+    default: str,
+    gpu: torch.device | None,
+    original: Callable[..., Any],
+    given: dict[str, Any],
+) -> Any:
+    """Create a subgroup with torch's `original`, and record whether our backend replaces NCCL."""
+    # A name from `get_backend` also equals "arignote", so convert it to a plain string.
+    given["backend"] = backend = str(given.get("backend") or "") or None
+    changes = _subgroup(workers, default, gpu, given)
+    group = original(**given | changes)
+    if changes.get("backend") == OURS and isinstance(group, dist.ProcessGroup):
+        if backend and would_use_nccl(backend):
+            backend_name.of_subgroups[group] = _name_of_nccl(backend)
+        elif not backend and backend_name.of_default_group:
+            backend_name.of_subgroups[group] = backend_name.of_default_group
+    return group
 
 
 def _subgroup(
@@ -77,10 +106,10 @@ def _subgroup(
     hosts = {peer.host for peer in workers.peers if ranks is None or peer.rank in ranks}
     if len(hosts) > 1:
         if opens_ports(backend or dist.get_backend()):
-            return {"backend": _OURS, "backend_options": None, "device_id": None}
+            return {"backend": OURS, "backend_options": None, "device_id": None}
         return {}
     # The script may pass our backend's name, which it got from `get_backend`.
-    backend = default if backend in (None, "", _OURS) else backend
+    backend = default if backend in (None, OURS) else backend
     if "nccl" not in libraries_of(backend):
         return {"backend": backend}
     nccl_order.has_own_subgroup = True
