@@ -26,12 +26,12 @@ def agree(tmp_path, monkeypatch, capsys):
             folders[rank].mkdir(parents=True, exist_ok=True)
             monkeypatch.chdir(folders[rank])
 
-            def gather(found, own, rank=rank):
+            def gather(own, rank=rank):
                 sent[rank] = own
-                found[:] = sent[0], sent.get(1, own)
+                return [sent[0], sent.get(1, own)]
 
-            group = SimpleNamespace(is_initialized=lambda: True, get_world_size=lambda: 2)
-            group.get_rank, group.all_gather_object = lambda rank=rank: rank, gather
+            group = SimpleNamespace(is_initialized=lambda: True, get_rank=lambda rank=rank: rank)
+            monkeypatch.setattr(output_dir, "all_gather_json", gather)
             monkeypatch.setattr(output_dir, "dist", group)
             output_dir.agree(arguments := SimpleNamespace(world_size=2, output_dir=names[rank]))
         return arguments.output_dir, capsys.readouterr().err

@@ -6,7 +6,7 @@ import json
 import os
 import shutil
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 import torch
@@ -139,8 +139,6 @@ def test_all_workers_choose_the_same_one(start):
         json.loads(Path("out/checkpoint-4", resuming.SEAL).read_text()).get, ("call", "task")
     )
     facts = {"output_dir": "out", "world_size": 2, "process_index": 0, "save_only_model": False}
-    with patch.object(resuming, "dist") as dist:
-        dist.get_world_size.return_value = 2
-        dist.all_gather_object = lambda steps, own: steps.__setitem__(slice(None), [own, [2]])
+    with patch.multiple(resuming, dist=Mock(), all_gather_json=lambda own: [own, [2]]):
         found = resuming._newest(type("Arguments", (), facts), {"call": call}, task)
     assert found == (Path("out/checkpoint-2"), False)

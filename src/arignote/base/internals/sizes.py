@@ -124,6 +124,12 @@ def store_of(group: Any) -> Any:
     return c10d._world.pg_map.get(group, (None, None))[1]
 
 
+def device_for_objects() -> str:
+    """Return the type of device on which torch's object collectives use the default group."""
+    c10d: Any = torch.distributed.distributed_c10d
+    return str(c10d._get_object_coll_device())
+
+
 def patches_of_calls(around: Callable[[Call, Callable[[], Any]], Any]) -> list[Patch]:
     """Return patches that route collectives, sends and receives through `around(call, run)`."""
     dist: Any = torch.distributed

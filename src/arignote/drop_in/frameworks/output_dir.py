@@ -13,6 +13,7 @@ import torch.distributed as dist
 
 from arignote.base import wording
 from arignote.comm.waiting import say
+from arignote.drop_in.frameworks.json_collectives import all_gather_json
 
 _MONTH = "(?:0[1-9]|1[0-2]|Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)"
 _DAY, _HOUR, _SIXTY = "(?:0[1-9]|[12][0-9]|3[01])", "(?:[01][0-9]|2[0-3])", "[0-5][0-9]"
@@ -37,8 +38,7 @@ def agree(arguments: Any) -> None:
     if arguments.world_size == 1 or not dist.is_initialized():
         return
     own = os.fspath(arguments.output_dir)
-    names: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(names, _comparable(own))
+    names = all_gather_json(_comparable(own))
     others = {rank: name for rank, name in enumerate(names) if not _is_same(name, names[0])}
     if not others:
         return

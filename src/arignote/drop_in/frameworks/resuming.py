@@ -28,6 +28,7 @@ from arignote.base import control, env_vars, wording
 from arignote.base.internals import trainer as internals
 from arignote.comm.waiting import say
 from arignote.drop_in.frameworks import output_dir, resumed_batch
+from arignote.drop_in.frameworks.json_collectives import all_gather_json
 
 SEAL = "arignote_restart.json"
 _SETTINGS = ("learning_rate", "max_steps", "num_train_epochs", "seed")
@@ -154,8 +155,7 @@ def _newest(arguments: Any, call: dict[str, str], task: int) -> tuple[Path, bool
     own = {} if is_another_stage else own
     steps: list[Any] = [list(own)]
     if arguments.world_size > 1 and dist.is_initialized():
-        steps *= dist.get_world_size()
-        dist.all_gather_object(steps, list(own))
+        steps = all_gather_json(list(own))
     common = set(own).intersection(*steps)
     return own[max(common)] if common else None
 

@@ -8,9 +8,7 @@ together. The training loop is unchanged.
 from __future__ import annotations
 
 import os
-import pickle
 from collections.abc import Callable
-from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -20,8 +18,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from arignote.base.errors import shorten
 from arignote.base.internals import ultralytics as internals
 from arignote.comm.waiting import say
+from arignote.drop_in.frameworks import metrics_json
+from arignote.drop_in.frameworks.json_collectives import broadcast_json
 from arignote.drop_in.unsupported import stop
 
 _TIMEOUT = timedelta(hours=3)
@@ -78,9 +79,8 @@ def _join(trainer: Any, workers: int, folder: Path) -> Path:
         # With exist_ok=True, the constructors of all workers would race to do this.
         (folder / "results.csv").unlink(missing_ok=True)
     # Other workers would pick the very first run's directory and delete its results.csv.
-    chosen = [folder.relative_to(Path.cwd()) if folder.is_relative_to(Path.cwd()) else folder]
-    dist.broadcast_object_list(chosen)
-    return chosen[0].absolute()
+    own = folder.relative_to(Path.cwd()) if folder.is_relative_to(Path.cwd()) else folder
+    return Path(broadcast_json(str(own))).absolute()
 
 
 def _check_options(options: Any, device: torch.device, workers: int) -> None:
@@ -115,13 +115,22 @@ def _own_gpu(listed: str) -> torch.device:
 def _evaluate_for_all(trainer: Any, evaluate: Callable[[], None]) -> None:
     """Run the final evaluation and broadcast its metrics, since the script may branch on them."""
     evaluate()
-    metrics = [b""]
-    # The metrics of a custom validator may not be picklable.
-    with suppress(pickle.PicklingError, AttributeError, TypeError):
-        metrics = [pickle.dumps(trainer.validator.metrics)]
-    dist.broadcast_object_list(metrics)
-    if metrics[0] and dist.get_rank() > 0:
-        trainer.validator.metrics = pickle.loads(metrics[0])
+    validator, rank = trainer.validator, dist.get_rank()
+    own = getattr(validator, "metrics", None)
+    encoded = broadcast_json(metrics_json.encode(own) if rank == 0 else None)
+    if rank == 0 or encoded == metrics_json.encode(None):
+        return
+    # Ultralytics adds the confusion matrix to the metrics only on worker 0.
+    if hasattr(own, "__dict__") and hasattr(validator, "confusion_matrix"):
+        vars(own).setdefault("confusion_matrix", validator.confusion_matrix)
+    skipped: list[str] = []
+    validator.metrics = metrics_json.decode(encoded, own, skipped)
+    if skipped and rank == 1:
+        say(
+            f"only worker 0 has the final value of the validator's {shorten(skipped)}, because "
+            "Arignote can send only numbers, strings, arrays and containers of them. If your "
+            "script needs such a value on every worker, broadcast it yourself."
+        )
 
 
 def _validate(original: Callable[..., Any], /, *given: Any, **options: Any) -> Any:
