@@ -109,6 +109,10 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
     store = dist.PrefixStore(f"script/{next(_group_numbers)}", workers.store)
     place = {"init_method": None, "store": store, "rank": workers.rank, "world_size": workers.size}
     place["timeout"] = timeout
+    if not uses_nccl:
+        # DeepSpeed passes its GPU for every backend. PyTorch would then create subgroups by
+        # splitting this group, which gloo does not support.
+        place["device_id"] = None
     if workers.is_forwarded:
         original(**given | place | forwarded_groups.prepare(workers, given))
         _stands_for_nccl = forwarded_groups.is_only_for_gpus(backend)
