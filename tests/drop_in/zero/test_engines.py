@@ -235,6 +235,12 @@ def test_unlisted_keys_are_accepted_with_a_warning_only_in_a_newer_release(cli):
 
 
 @slow
+@pytest.mark.parametrize("version", VERSIONS)
+def test_every_key_that_is_listed_as_supported_trains(cli, version):
+    run(cli, "ab", EXACT, ["every_supported_key_trains"], program="config_keys.py", version=version)
+
+
+@slow
 @has_old
 def test_the_lists_cover_the_oldest_supported_release(cli):
     cases = ["every_key_that_deepspeed_reads_is_listed", "ignored_keys_are_accepted"]

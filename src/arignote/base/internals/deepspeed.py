@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import gc
 import importlib
 import inspect
 import os
@@ -168,8 +169,13 @@ def derives_accumulation(engine: Any) -> bool:
 
 def changes_of(section: Any) -> dict[str, Any]:
     """Return the non-default settings of a config section, such as `zero_config`."""
-    fields, values = type(section).model_fields, dict(section)
-    return {name: values[name] for name, field in fields.items() if values[name] != field.default}
+    # DeepSpeed deletes a deprecated setting after translating it, so some fields have no value.
+    fields = type(section).model_fields
+    return {
+        name: value
+        for name, value in dict(section).items()
+        if name in fields and value != fields[name].default
+    }
 
 
 def has_other_parallelism() -> bool:
@@ -198,6 +204,18 @@ def partitioning_over(group: Any) -> Iterator[None]:
 def group_of(parameter: Any) -> Any:
     """Return the process group over which ZeRO stage 3 has partitioned a parameter, or None."""
     return getattr(parameter, "ds_process_group", None)
+
+
+def partitioned_parameters() -> list[Any]:
+    """Return all parameters in this process that ZeRO stage 3 has partitioned."""
+    # They need not belong to an engine. `isinstance` would trigger the import of lazy modules.
+    found = (one for one in gc.get_objects() if issubclass(type(one), torch.nn.Parameter))
+    return [one for one in found if getattr(one, "ds_tensor", None) is not None]
+
+
+def id_of(parameter: Any) -> tuple[int, int]:
+    """Return a key for a partitioned parameter that is not reused after the parameter is freed."""
+    return id(parameter), parameter.ds_id
 
 
 def stored_part(parameter: Any) -> torch.Tensor:
