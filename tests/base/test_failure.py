@@ -120,3 +120,19 @@ def test_a_message_that_is_no_valid_unicode(control):
     report = read(control)
     assert report is not None
     assert report.message == "no file 'd\udcff'"
+
+
+@pytest.mark.parametrize(
+    ("rule", "option"),
+    [("auto", "trickle"), ("trickle:delay=2", "trickle"), ("bsp/trickle", "bsp/trickle")],
+)
+def test_running_out_of_gpu_memory_names_the_rules_that_need_less(monkeypatch, rule, option):
+    monkeypatch.setenv("ARIGNOTE_RULE", rule)
+    monkeypatch.setenv("ARIGNOTE_STARTED", "1")
+    error = RuntimeError("CUDA out of memory. Tried to allocate 2.00 MiB.")
+    monkeypatch.setattr(failure, "has_state_on_gpu", False)
+    assert not describe(error, 0).likely_cause
+    monkeypatch.setattr(failure, "has_state_on_gpu", True)
+    cause = describe(error, 0).likely_cause
+    assert f"--rule {option}:state=host" in cause and "--rule qsgd" in cause
+    assert not describe(MemoryError(), 0).likely_cause, "the host has run out of memory"

@@ -3,6 +3,7 @@
 import json
 import math
 from pathlib import Path
+from types import SimpleNamespace
 
 import cuda_stand_in
 import pytest
@@ -10,6 +11,7 @@ import torch
 from pretended_hosts import run_on_hosts
 
 from arignote.base import accelerator
+from arignote.base.log import collected_warnings
 from arignote.rules.trickle import cost
 from arignote.rules.trickle.passes import windows
 from arignote.rules.trickle.passes.base import Vector
@@ -107,3 +109,16 @@ def test_the_measured_pass_uses_the_given_placement_and_frees_its_sample(monkeyp
         copies[state] = (cuda_stand_in.counts() - before).copies
     assert copies["host"] >= copies["gpu"] + 3 * 5 * 2, "three passes copy five windows both ways"
     assert torch.cuda.memory_allocated(GPU) == allocated
+
+
+def test_a_failure_to_pin_the_state_gets_one_warning(monkeypatch):
+    accelerator._warn_about_pinning.cache_clear()
+    with collected_warnings() as warnings:
+        vector_on_host(75)
+        assert not warnings
+        refusing = SimpleNamespace(cudaHostRegister=lambda *_: 2)
+        with monkeypatch.context() as patched:
+            patched.setattr(torch.cuda, "cudart", lambda: refusing)
+            vectors = [vector_on_host(75) for _ in range(2)]
+    assert len(warnings) == 1 and "could not pin" in warnings[0]
+    assert not vectors[0].common.any()

@@ -236,6 +236,14 @@ def test_trl_with_zero_3_switches_to_trickle_evaluates_saves_and_resumes(lab):
     assert saved and all(torch.equal(whole[name].to(one.dtype), one) for name, one in saved.items())
 
 
+def test_trl_with_zero_3_stays_on_qsgd_if_a_callback_keeps_a_moving_average(lab):
+    output = run(lab, "trl", "deepspeed --no_local_rank sft_with_average.py", is_slow=True)
+    assert "because the script modifies parameters inside GatheredParameters" in output, output
+    here, there = (json.loads((lab.project / f"probe-{n}.json").read_text()) for n in range(2))
+    assert len(set(here["weights"])) > 1 and here["weights"] == there["weights"]
+    assert load_file(lab.project / "out/model.safetensors")
+
+
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("is_direct", [True, False])
 def test_the_deepspeed_of_trl_waits_for_its_streams(lab, is_direct):

@@ -13,6 +13,7 @@ import warnings
 import weakref
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from arignote.base import internals
 from arignote.base.claims import claim
 from arignote.base.devices import ACCELERATOR
 from arignote.base.lazy import torch
+from arignote.base.log import logger
 from arignote.base.segments import SHARED
 from arignote.base.topology import why_no_gpu
 
@@ -255,6 +257,8 @@ def pinned_zeros(elements: int, dtype: torch.dtype, device: torch.device) -> tor
     memory = mmap.mmap(-1, elements * dtype.itemsize)
     with using(device):
         pinned = PinnedMemory(memory)
+    if not pinned.is_pinned:
+        _warn_about_pinning()
     owner = os.getpid()
 
     def release() -> None:
@@ -269,6 +273,15 @@ def pinned_zeros(elements: int, dtype: torch.dtype, device: torch.device) -> tor
     array = np.frombuffer(memory, np.uint8)
     weakref.finalize(array, release).atexit = False
     return torch.from_numpy(array).view(dtype)
+
+
+@cache
+def _warn_about_pinning() -> None:
+    logger.warning(
+        "the GPU driver could not pin the host memory for trickle's state. The results are the "
+        "same, but copying the state to the GPU and back makes each step slower. Some systems, "
+        "such as WSL2, limit the amount of pinned memory."
+    )
 
 
 class DeviceClock:

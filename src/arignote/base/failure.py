@@ -32,6 +32,7 @@ from arignote.base.errors import (
     sentences,
 )
 from arignote.base.log import on_own_line
+from arignote.base.rule_names import rule_option
 
 FAILURE_FILE = "failure.json"
 ERROR_PREFIX = "arignote: error: "
@@ -42,9 +43,10 @@ _LOST_PEER = re.compile(
     r"Connection (closed|reset)|remote process exited|DistNetworkError|aborted after a previous"
 )
 _TRANSPORT = re.compile(r"gloo|NCCL|torch\.distributed\.Dist")
-_HANGS_UNDER_QSGD = re.compile("same number of batches|call the same collectives")
+_WORKERS_DISAGREE = re.compile("same number of batches|call the same collectives|the same calls")
 _DROPS_SHARES = re.compile("(leave out|without|not use) (the |--)shares", re.IGNORECASE)
 _NO_MEMORY = re.compile("MemoryError|out of memory|allocate memory|ALLOC_FAILED")
+_NO_GPU_MEMORY = re.compile("out of memory|ALLOC_FAILED")
 _OF_RULES = re.compile(
     r"arignote\.(drop_in\.(?!frameworks)|(session|engine|rules|exchange|replica)\."
     r"|base\.internals\.(ddp|reducer|fsdp|dtensor|deepspeed)$)"
@@ -62,6 +64,8 @@ memory_cause = ""
 """An explanation to append to out-of-memory errors after a batch or FSDP's shards were enlarged."""
 advice = ""
 """Set once `auto` has switched to `trickle`. It tells the user how to stay with `qsgd`."""
+has_state_on_gpu = False
+"""Whether `trickle` keeps its state in GPU memory, which the user could move to the host."""
 
 
 class FailureReport(BaseModel):
@@ -100,8 +104,30 @@ class FailureReport(BaseModel):
 
 def with_advice(line: str) -> str:
     """Append the advice on staying with `qsgd` to a warning or error, if it is relevant."""
-    is_due = advice and rule_names.QSGD not in line and not _HANGS_UNDER_QSGD.search(line)
-    return _followed_by(line, advice) if is_due else line
+    if not advice or rule_names.QSGD in line:
+        return line
+    if not _WORKERS_DISAGREE.search(line):
+        return _followed_by(line, advice)
+    return sentences(
+        line,
+        "The cause may also be that the auto rule switched to trickle during this run. Under "
+        "trickle, the workers' weights differ, so their validation losses differ too. If the "
+        "script makes a decision from such a value, all-reduce the value first, or use "
+        f"{rule_option(rule_names.QSGD)} to keep the weights identical.",
+    )
+
+
+def _advice_on_memory(message: str) -> str:
+    """Suggest rules that need less memory than `trickle` does, given an out-of-memory error."""
+    rule = rule_names.rule_of_sessions()
+    if not (rule and has_state_on_gpu and _NO_GPU_MEMORY.search(message)):
+        return advice and sentences(advice, "qsgd also needs less memory.")
+    on_host = rule_option(f"{'bsp/' * ('/' in rule)}trickle:state=host")
+    return (
+        f"{'the auto rule switched to trickle, which' if advice else 'the trickle rule'} keeps its "
+        f"state in GPU memory. Use {on_host} to keep the state in host memory, or "
+        f"{rule_option(rule_names.QSGD)}, which needs no such state."
+    )
 
 
 def _followed_by(message: str, addition: str) -> str:
@@ -132,8 +158,7 @@ def _doubt_about_rule(error: BaseException) -> str:
     kind = type(error)
     name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
     name = name.removeprefix("__main__.")
-    option = "--rule" if "ARIGNOTE_STARTED" in os.environ else rule_names.RULE_VARIABLE
-    return f"this {name} {evidence}. The script may run without {option}."
+    return f"this {name} {evidence}. The script may run without {rule_option()}."
 
 
 def _evidence_against_rule(error: BaseException) -> str:
@@ -181,8 +206,7 @@ def describe(error: BaseException, rank: int) -> FailureReport:
         message = _followed_by(message, likely_cause)
     cause = likely_cause
     if lacks_memory := _NO_MEMORY.search(message):
-        of_hand_over = advice and sentences(advice, "qsgd also needs less memory.")
-        cause = _followed_by(memory_cause, of_hand_over)
+        cause = _followed_by(memory_cause, _advice_on_memory(message))
     is_lost = LOST_LOADER.search(str(error)) or has_lost_peer(str(error))
     return FailureReport(
         rank=rank,

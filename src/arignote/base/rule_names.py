@@ -47,6 +47,21 @@ def has_handed_over() -> bool:
     return bool(_handed_over_to) and not _has_gone_back
 
 
+def has_our_launcher() -> bool:
+    """Return whether `arignote run` has started the script."""
+    return "ARIGNOTE_STARTED" in os.environ
+
+
+def rule_option(rule: str = "") -> str:
+    """Return the `--rule` flag or environment variable setting that selects `rule`.
+
+    Without `rule`, return only the name of the flag or the environment variable.
+    """
+    if has_our_launcher():
+        return f"--rule {rule}".strip()
+    return f"{RULE_VARIABLE}={rule}" if rule else RULE_VARIABLE
+
+
 def is_qsgd(rule: str | None) -> bool:
     """Return whether a rule specification selects `qsgd`, or `auto`, which starts as `qsgd`."""
     return rule_name(rule) in (QSGD, AUTO_RULE)

@@ -10,7 +10,8 @@ from torch.nn import SyncBatchNorm
 
 from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.base.errors import UserError
-from arignote.base.rule_names import RULE_VARIABLE
+from arignote.base.rule_names import has_our_launcher as has_our_launcher
+from arignote.base.rule_names import rule_option as rule_option
 
 
 class Obstacle(NamedTuple):
@@ -28,21 +29,6 @@ ONLY_FSDP = (
 OTHER_SHARDING = Obstacle(
     "tensor parallelism, expert parallelism or other custom DTensors", ONLY_FSDP
 )
-
-
-def has_our_launcher() -> bool:
-    """Return whether `arignote run` has started the script."""
-    return "ARIGNOTE_STARTED" in os.environ
-
-
-def rule_option(rule: str = "") -> str:
-    """Return the `--rule` flag or environment variable setting that selects `rule`.
-
-    Without `rule`, return only the name of the flag or the environment variable.
-    """
-    if has_our_launcher():
-        return f"--rule {rule}".strip()
-    return f"{RULE_VARIABLE}={rule}" if rule else RULE_VARIABLE
 
 
 def equal_weights_rule() -> str:

@@ -20,6 +20,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from arignote.base.lazy import torch
+from arignote.base.step_numbers import step_name
 from arignote.config.rule_spec import RuleOptions
 from arignote.rules.lifecycle import Lifecycle
 from arignote.rules.signals import StepInput, StepResult, not_a_number
@@ -57,7 +58,7 @@ class Rule(Lifecycle, ABC):
         """
         if self.stop_on_nan and step_input.is_nan:
             peer = self.comm.peers[self.comm.rank]
-            raise not_a_number(f"worker {peer.rank}", f"step {self.steps + 1}")
+            raise not_a_number(f"worker {peer.rank}", step_name(self.steps + 1))
         if step_input.samples:
             replica.collect_gradients()
             replica.update()
@@ -70,7 +71,7 @@ class Rule(Lifecycle, ABC):
 
         Call it before `local_step`, and return its result from `step`.
         """
-        return self._send_signals(step_input).wait(f"step {self.steps + 1}")
+        return self._send_signals(step_input).wait(step_name(self.steps + 1))
 
     def average(self, vectors: Sequence[torch.Tensor], weight: float | None = None) -> None:
         """Average each vector in place across all workers. All ranks must call this.

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from arignote.base.errors import UserError
 from arignote.base.internals import is_wrapper, plain_parts
+from arignote.base.step_numbers import step_name
 from arignote.comm.process_groups import ProcessGroups
 from arignote.config.rule_spec import RuleOptions
 from arignote.rules import replaced
@@ -227,7 +228,7 @@ class Lifecycle:
     def _any_has_replaced(self) -> bool:
         """Return whether any worker's script has replaced weights. All ranks must call this."""
         own = StepInput(samples=0, checks=[bool(self._replaced_weights)])
-        summed = self._send_signals(own).wait(f"step {self.steps + 1}")
+        summed = self._send_signals(own).wait(step_name(self.steps + 1))
         return summed.checks[0] > 0
 
     def _agree_on_replaced(self, replica: Replica) -> bool:
@@ -354,7 +355,7 @@ class Lifecycle:
 
     def finish(self, replica: Replica) -> None:
         """End training and complete any pending communication. All ranks must call this."""
-        self._send_signals(StepInput(samples=0), leaving=True).wait(f"step {self.steps + 1}")
+        self._send_signals(StepInput(samples=0), leaving=True).wait(step_name(self.steps + 1))
         self.exchange.close()
 
     def deliver(self) -> None:
@@ -397,7 +398,7 @@ class Lifecycle:
 
     def check_layout(self, layout: int) -> None:
         """Raise a UserError if the workers train different parameters. All ranks must call this."""
-        self._send_signals(StepInput(samples=0, layout=layout)).wait(f"step {self.steps + 1}")
+        self._send_signals(StepInput(samples=0, layout=layout)).wait(step_name(self.steps + 1))
 
     def _send_signals(self, step_input: StepInput, *, leaving: bool = False) -> Signals:
         """Start the small all-reduce of the control flags, which the caller waits for."""

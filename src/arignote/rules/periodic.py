@@ -17,6 +17,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from arignote.base.step_numbers import step_name
 from arignote.config.spec import Period
 from arignote.rules import replaced
 from arignote.rules.base import Rule, RuleOptions, StepInput, StepResult
@@ -89,7 +90,7 @@ class Lockstep(Rule):
         if signals is None:
             return None
         self._signals = None
-        return signals.wait(f"step {self.steps}")
+        return signals.wait(step_name(self.steps))
 
     def finish(self, replica: Replica) -> None:
         self._read_signals()
@@ -156,7 +157,7 @@ class Periodic(Lockstep):
         stop = step_input.stop or (signals is not None and signals.stop)
         has_replaced = bool(self._replaced_weights)
         own = StepInput(self.samples_of_round(), step_input.loss, stop, checks=[has_replaced])
-        result = self._send_signals(own).wait(f"step {self.steps}")
+        result = self._send_signals(own).wait(step_name(self.steps))
         self.recorder.end("sync")
         if result.checks[0]:
             # The script has replaced weights on at least one worker.

@@ -39,6 +39,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from arignote.base.errors import UserError
+from arignote.base.step_numbers import pass_count
 from arignote.comm.base import Communicator
 from arignote.comm.notes import Notes, Topic
 
@@ -163,8 +164,9 @@ class Slots:
         if min(passes) < max(needed):
             worker = self.comm.peers[passes.index(min(passes))]
             raise UserError(
-                f"{worker} left the training loop after {min(passes):,} of {max(needed):,} "
-                "backward passes. Make sure that every worker gets the same number of batches."
+                f"{worker} left the training loop after {pass_count(min(passes)):,} of "
+                f"{pass_count(max(needed)):,} backward passes. Make sure that every worker gets "
+                "the same number of batches."
             )
         return int(max(rounds)) - self.rounds
 

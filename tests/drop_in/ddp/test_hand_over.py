@@ -76,7 +76,7 @@ def run_jobs(cli, hosts, jobs, *modules, **variables):
     plan = jobs if isinstance(jobs, dict) else {name: name for name in jobs}
     (cli.folder / "plan.json").write_text(json.dumps(plan))
     path = f"{TESTS / 'support/helpers'}:{cli.environment['PYTHONPATH']}"
-    variables |= {"ARIGNOTE_RULE": "auto", "PYTHONPATH": path}
+    variables = {"ARIGNOTE_RULE": "auto", "PYTHONPATH": path} | variables
     run_launcher(cli, sys.executable, HABITS, hosts, "plan.json", *modules, **variables)
 
     def texts(name, ending):
@@ -193,8 +193,27 @@ def test_a_compiled_wrapper_and_a_compiled_step(cli):
 
 
 @pytest.mark.slow
+def test_the_option_for_deepspeed_changes_nothing_for_ddp(cli):
+    ended = run_jobs(cli, "ab", ["Plain", "ByHand"], ARIGNOTE_RULE="auto:allow=trickle")
+    check_handed_over({"Plain": ended.pop("Plain")})
+    check_kept(ended)
+
+
+@pytest.mark.slow
+def test_workers_that_disagree_after_the_switch_get_an_error_with_both_remedies(cli):
+    for name, one in run_jobs(cli, "ab", ["SavesAlone", "ShardedSavesAlone"]).items():
+        assert one.codes == [2, 2] and "arignote: switching" in one.said, f"{name}: {one}"
+        assert re.search(
+            r"error: worker 1 is at barrier \S+ after 12 backward passes, but worker 0 is waiting "
+            r"at step (1[3-9]) after \1 backward passes.* or has decided on its own to save .* "
+            "same number of batches.* all-reduce the value first, or use ARIGNOTE_RULE=qsgd",
+            one.said,
+        ), f"{name}: {one}"
+
+
+@pytest.mark.slow
 def test_a_habit_that_begins_later_gets_a_message_that_names_qsgd(cli):
-    words = {"LateJoin": "join", "LateLBFGS": "LBFGS", "LateLayer": "layer", "LateRates": "rate at"}
+    words = {"LateJoin": "join", "LateLBFGS": "LBFGS", "LateLayer": "layer", "LateRates": "step 13"}
     for name, one in run_jobs(cli, "ab", list(words)).items():
         assert one.codes == ([0, 0] if name == "LateRates" else [2, 2]), f"{name}: {one}"
         assert re.search(f"(?m)^arignote: .*{words[name]}.*ARIGNOTE_RULE=qsgd", one.said), one
@@ -361,7 +380,8 @@ def test_the_trainer_counts_its_tokens_alone_from_the_right_step_on(cli):
     [
         ("train digits-cnn --rule auto", "auto only supports scripts"),
         ("run -n 2 --rule auto --shares 1,2,3 train.py", "does not match the number of workers"),
-        ("run -n 2 --rule auto:bits=4 train.py", "the auto rule does not take options"),
+        ("run -n 2 --rule auto:bits=4 train.py", "only option of the auto rule is allow=trickle"),
+        ("run -n 2 --rule auto:allow=qsgd train.py", "but got .auto:allow=qsgd"),
     ],
 )
 def test_the_launcher_refuses_before_it_starts_workers(cli, arguments, words):

@@ -175,10 +175,12 @@ def test_a_worker_that_evaluates_waits_for_none_that_still_trains(monkeypatch, l
     assert bool(said) == waits
 
 
-def test_no_error_recommends_qsgd_for_what_would_hang_under_it(monkeypatch):
+@pytest.mark.parametrize("advice", [wording.SAME_NUMBER_OF_BATCHES, wording.SAME_COLLECTIVES])
+def test_mismatched_workers_are_blamed_on_trickle_only_after_a_switch(monkeypatch, advice):
+    monkeypatch.setattr(failure, "advice", "")
+    assert failure.with_advice(advice) == advice
     monkeypatch.setattr(failure, "advice", "--rule qsgd avoids it")
-    for advice in (wording.SAME_NUMBER_OF_BATCHES, wording.SAME_COLLECTIVES):
-        assert failure.with_advice(advice) == advice
+    assert failure.with_advice(advice).startswith(f"{advice} The cause may also be")
     assert "qsgd" in failure.with_advice("the learning rates differ")
 
 

@@ -24,7 +24,7 @@ class OneFlatTensor:
 def test_the_watch_follows_master_weights_that_move(edits):
     masters = OneFlatTensor()
     weights = [nn.Parameter(view, requires_grad=False) for view in masters.attach()]
-    watch = EngineWatch(weights, masters, masters.optimizer)
+    watch = EngineWatch(weights, masters, masters.optimizer, set())
     watch.before_zero_step()
     watch.after_zero_step()
     watch.release()

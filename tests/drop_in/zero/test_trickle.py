@@ -6,6 +6,7 @@ import pytest
 from deepspeed_runs import NEEDS_DEEPSPEED, VERSIONS, largest, one_error, run, stages
 
 FIXED = "trickle:one_in=15,delay=2"
+ALLOWED = "auto:allow=trickle"
 pytestmark = NEEDS_DEEPSPEED
 slow = pytest.mark.slow
 
@@ -50,7 +51,9 @@ def test_checkpoints_and_traffic(cli, version):
 
 @slow
 def test_warnings_and_errors(cli):
-    _, said = run_cases(cli, "ab", FIXED, ["is_warned", "is_refused", "diverges"], code=1)
+    cases = ["is_warned", "lacks_host_memory", "is_refused", "diverges"]
+    _, said = run_cases(cli, "ab", FIXED, cases, code=1)
+    assert re.findall(r"worker (\d): trickle needs .* host memory.* may kill", said) == ["1"], said
     for words in ("reads gradients", "trains a second DeepSpeed engine"):
         assert len(re.findall(f"the script {words}.*use ARIGNOTE_RULE=qsgd", said)) == 1, said
     assert "differ between hosts before step 4 (in trickle's shared copy" in one_error(said)
@@ -68,10 +71,10 @@ def test_the_teacher_of_a_ddp_script_spans_all_hosts(cli):
 
 
 @slow
-def test_auto_switches_plain_scripts(cli):
+def test_auto_switches_plain_scripts_if_the_user_allows_it(cli):
     cases = ["switches,stage=1,dtype=fp16", "switches,stage=2,offload,optimizer=fused"]
     cases += ["switches,stage=3,dtype=bf16", "waits_for_real_steps"]
-    _, said = run_cases(cli, "aabb", "auto", cases)
+    _, said = run_cases(cli, "aabb", ALLOWED, cases)
     assert said.count("switching DeepSpeed(Sequential) to bsp/trickle") == len(cases), said
     assert "qsgd" not in said
 
@@ -94,3 +97,55 @@ def test_auto_says_why_it_stays_on_qsgd(cli):
     given = re.findall("cannot switch to trickle because (.*)", said)
     for reason, line in zip(reasons.values(), given, strict=True):
         assert re.search(reason, line), said
+    assert "allow=trickle" not in said, "the option would not make these scripts switch"
+
+
+def test_auto_keeps_the_weights_of_a_custom_loop_identical_and_names_the_option(cli):
+    _, said = run_cases(cli, "ab", "auto", ["stays"])
+    (message,) = re.findall("arignote: .*allow=trickle.*", said)
+    assert "takes 90% of each step" in message and "such as an all-reduced loss" in message
+    assert f"restart it with ARIGNOTE_RULE={ALLOWED}" in message
+
+
+@slow
+@pytest.mark.parametrize("hosts", ["ab", "aabb"])
+def test_auto_stays_on_qsgd_if_a_zero_3_script_keeps_a_moving_average(cli, hosts):
+    cases = [
+        f"averages,how={how},place={place}"
+        for how in ("partition", "gathered")
+        for place in ("model", "engine")
+    ]
+    _, said = run_cases(cli, hosts, ALLOWED, [*cases, "averages,how=reads"])
+    given = re.findall("cannot switch to trickle because the script modifies (\\w+)", said)
+    assert given == ["frozen", "frozen", "parameters", "parameters"], said
+    assert said.count("arignote: switching") == 1, "reading gathered parameters is harmless"
+
+
+@slow
+def test_a_moving_average_that_starts_after_the_switch_gets_one_warning(cli):
+    cases = [f"averages,how={how},after=10" for how in ("partition", "gathered")]
+    _, said = run_cases(cli, "ab", ALLOWED, cases)
+    frozen = r"frozen weights of DeepSpeed\(Sequential\) differ .* \(in 0.bias, since some point "
+    assert len(re.findall(frozen + r"between steps 7 and 15\).*=qsgd", said)) == 1, said
+    assert len(re.findall("keeps modifying parameters inside Gathered.*=qsgd", said)) == 1, said
+
+
+@slow
+@pytest.mark.parametrize(
+    ("hosts", "step", "options"),
+    [
+        ("ab", 20, ""),
+        ("ab", 20, ",dtype=fp16"),
+        ("aabb", 15, ""),
+        ("ab", 20, ",stage=3,action=gather"),
+    ],
+    ids=["in the exchange", "in the overflow check", "in the drift check", "while gathering"],
+)
+def test_a_save_by_one_host_after_the_switch_ends_with_both_remedies(cli, hosts, step, options):
+    _, said = run_cases(cli, hosts, ALLOWED, [f"disagrees,step={step}{options}"], code=1)
+    (error, *_) = re.findall("arignote: error: (.* is at .*)", said)
+    assert f"after {step} backward passes, but" in error and "save a checkpoint" in error
+    if "fp16" in options or step == 15:
+        assert f"is waiting at step {step + 1} after {step + 1} backward passes" in error
+    assert "same number of batches" in error and "validation losses differ" in error
+    assert "all-reduce the value first, or use ARIGNOTE_RULE=qsgd" in error

@@ -35,6 +35,7 @@ def free(monkeypatch, tmp_path):
     monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=free.host))
     monkeypatch.setattr(limits, "_CGROUPS", tmp_path)
     monkeypatch.setattr(limits, "_OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(placement, "checkpoint_copies", 1)
     monkeypatch.delenv("LOCAL_WORLD_SIZE", raising=False)
     return free
 
@@ -52,10 +53,17 @@ def free(monkeypatch, tmp_path):
 def test_the_state_stays_on_a_gpu_that_has_the_documented_room(
     free, dtype, kinds, hosts, frees_buckets, per_parameter
 ):
-    free.peak = per_parameter * GB
+    free.peak = (per_parameter + 2) * GB
+    free.now = free.peak + 8 * GB  # A quarter of these transient 8 GB must remain free.
     assert choose(billion(dtype), kinds, hosts, frees_buckets=frees_buckets) == ("gpu", "")
     free.peak -= 1
     assert choose(billion(dtype), kinds, hosts, frees_buckets=frees_buckets) == ("host", "")
+
+
+def test_without_room_on_the_host_only_deepspeed_insists_on_the_margin(free):
+    free.peak, free.now, free.host = 7 * GB, 15 * GB, 3 * GB
+    assert choose(billion()) == ("gpu", "")
+    assert "MB of extra host memory" in choose(billion(), needs_margin=True).obstacle
 
 
 def test_the_messages_and_the_windows_still_need_the_gpu(free):
@@ -84,7 +92,7 @@ def test_the_window_buffers_are_never_larger_than_the_state():
 @pytest.mark.parametrize(
     ("weights", "peak", "per_parameter"),
     [
-        (billion(), GB, 6 + 2 + 3 * 2),
+        (billion(), GB, 6 + 2 + 2),
         (billion(), PLENTY, 2),
         (billion(torch.float32, CPU), 0, 4 + 1 + 4),
     ],
@@ -99,6 +107,25 @@ def test_the_host_needs_room_for_all_workers_and_a_checkpoint(
     found = choose(weights, workers=workers)
     assert f"{workers * per_parameter},000 MB of extra host memory" in found.obstacle
     assert found.state == "gpu"
+
+
+@pytest.mark.parametrize(("saves_itself", "usual", "copies"), [(True, 1, 3), (False, 2, 2)])
+def test_a_custom_loop_and_fsdp_reserve_more_for_a_checkpoint(
+    free, monkeypatch, saves_itself, usual, copies
+):
+    monkeypatch.setattr(placement, "checkpoint_copies", usual)
+    free.peak, free.host = GB, (6 + 2 + 2 * copies) * GB
+    assert choose(billion(), saves_itself=saves_itself) == ("host", "")
+    free.host -= 1
+    assert choose(billion(), saves_itself=saves_itself).obstacle
+
+
+def test_an_explicit_rule_checks_the_host_memory_for_offloaded_weights(free):
+    free.host = 9 * GB
+    assert not placement.lack_for_cpu_weights(billion(torch.float32, CPU), 2, 1)
+    free.host -= 1
+    assert "9,000 MB" in placement.lack_for_cpu_weights(billion(torch.float32, CPU), 2, 1)
+    assert not placement.lack_for_cpu_weights(billion(torch.float32), 2, 1)
 
 
 @pytest.mark.parametrize(
@@ -122,33 +149,35 @@ def test_a_cgroup_limits_the_host_memory(free, tmp_path, own, folder, limit, usa
     group.mkdir()
     (group / usage).write_text(str(20 * GB))
     (group / "memory.stat").write_text(f"{cache} {4 * GB}")
-    (group / limit).write_text(str(30 * GB))
+    (group / limit).write_text(str(26 * GB))
     assert choose(billion()) == ("host", "")
     assert placement.starts_on_host(billion(), 2, 1) is False, "the state is negligible"
     free.now = 20 * GB
     assert placement.starts_on_host(billion(), 2, 1)
-    (group / limit).write_text(str(29 * GB))
+    (group / limit).write_text(str(25 * GB))
     assert choose(billion()).obstacle == (
-        "the GPU has no room for trickle's state, and trickle needs about 14,000 MB of extra host "
-        "memory, but only 13,000 MB is free during training"
+        "the GPU has no room for trickle's state, and trickle needs about 10,000 MB of extra host "
+        "memory, but only 9,000 MB is free during training"
     )
     assert not placement.starts_on_host(billion(), 2, 1)
 
 
 def test_an_explicit_rule_counts_the_local_workers_outside_its_communicator(free, monkeypatch):
-    free.now, free.host = 20 * GB, 27 * GB
+    free.now, free.host = 20 * GB, 19 * GB
     assert placement.starts_on_host(billion(), 2, 1)
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
     assert not placement.starts_on_host(billion(), 2, 1)
 
 
-def test_the_state_leaves_the_host_if_the_gpu_has_room_or_the_host_has_filled_up(free):
-    free.peak, free.host = 7 * GB - 1, 8 * GB
-    assert "7,000 MB of extra memory on GPU 0" in placement.why_stay_on_host(billion(), 2, 1)
-    free.host -= 1
+@pytest.mark.parametrize(("host", "needed"), [(4 * GB, 7 + 2), (4 * GB - 1, 7), (0, 7)])
+def test_the_state_moves_to_the_gpu_only_if_it_fits_with_a_margin_unless_the_host_is_full(
+    free, host, needed
+):
+    free.peak, free.now, free.host = needed * GB, (needed + 8) * GB, host
     assert not placement.why_stay_on_host(billion(), 2, 1)
-    free.peak, free.host = 7 * GB, PLENTY
-    assert not placement.why_stay_on_host(billion(), 2, 1)
+    free.peak -= 1
+    lack = placement.why_stay_on_host(billion(), 2, 1)
+    assert f"{needed},000 MB of extra memory on GPU 0" in lack
 
 
 @pytest.fixture

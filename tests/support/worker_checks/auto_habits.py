@@ -598,6 +598,22 @@ class LateRates(Plain):
         super().step(step)
 
 
+class SavesAlone(Plain):
+    """Only one worker finds that its validation loss has improved, and waits for the others."""
+
+    def step(self, step):
+        if step == LATER and self.rank == 1:
+            dist.barrier()
+        super().step(step)
+
+
+class ShardedSavesAlone(SavesAlone):
+    def wrap(self):
+        from torch.distributed.fsdp import fully_shard
+
+        return fully_shard(self.net)
+
+
 def work(name, job):
     if isinstance(job, list):
         sys.argv = job

@@ -24,6 +24,9 @@ trained: WeakSet[Any] = WeakSet()
 class LiveWrapper:
     """Adapts a DDP wrapper to the `trial.Model` interface, so that `auto` can switch its rule."""
 
+    is_deepspeed = False
+    unreported_passes = 1
+
     def __init__(self, wrapper: Wrapper, patch: Callable[[], None]) -> None:
         self._patch = patch
         self._wrapper = wrapper
@@ -36,6 +39,10 @@ class LiveWrapper:
             return "the script freezes, unfreezes or replaces layers"
         # A worker that has run out of batches would miss the vote that follows a step.
         return "the script uses join()" if reducer.has_joined(ddp) else ""
+
+    def script_parameters(self) -> list[Tensor]:
+        """Return the parameters of the wrapped module."""
+        return list(self._wrapper.ddp.parameters())
 
     def has_spare_buckets(self) -> bool:
         """Return whether DDP keeps separate gradient buckets, which switching would free."""

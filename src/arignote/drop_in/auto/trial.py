@@ -16,10 +16,11 @@ vote, the workers therefore check, with a timeout, that all have reached the ste
 collective comes next, so a worker never acts alone on its own timings or findings. It submits them
 in a vote, and all workers derive the next phase from the same votes.
 
-A DeepSpeed engine switches on its own. Otherwise, the switch applies to all wrappers in the
-process, which then run as if the user had selected that rule. A later wrapper starts with `qsgd`
-again (`fallback.py`). If an earlier model keeps training under `trickle`, the new model switches
-too, because anything that couples the two, such as clipping, would make its weights diverge.
+A DeepSpeed engine switches on its own, and only if the Hugging Face Trainer trains it or the user
+has passed `auto:allow=trickle`. Otherwise, the switch applies to all wrappers in the process, which
+then run as if the user had selected that rule. A later wrapper starts with `qsgd` again
+(`fallback.py`). If an earlier model keeps training under `trickle`, the new model switches too,
+because anything that couples the two, such as clipping, would make its weights diverge.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from __future__ import annotations
 import gc
 import itertools
 import logging
+import os
 import time
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto
@@ -36,7 +38,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch import Tensor
 
-from arignote.base import accelerator, failure, internals, rule_names, wording
+from arignote.base import accelerator, failure, internals, rule_names, step_numbers, wording
 from arignote.base.internals.ddp import Collective
 from arignote.base.log import logger
 from arignote.comm.link_rate import measure_at_best
@@ -46,9 +48,11 @@ from arignote.drop_in.auto import handover, step_hooks
 from arignote.drop_in.auto.eligibility import Watch, is_known
 from arignote.drop_in.auto.step_hooks import open_trials
 from arignote.drop_in.checks.payloads import dense_values
+from arignote.drop_in.frameworks import trainer
 from arignote.drop_in.groups import process_group
 from arignote.drop_in.qsgd import decision
 from arignote.drop_in.qsgd.choice import TRIAL_PASSES, BitWidthTuner
+from arignote.drop_in.qsgd.options import auto_options
 from arignote.drop_in.qsgd.report import QsgdReporter
 from arignote.drop_in.qsgd.step import MeasuredLink, Timing
 from arignote.drop_in.qsgd.timer import Timer
@@ -72,8 +76,17 @@ _WHAT = "the decision of the rule auto"
 class Model(Protocol):
     """The interface through which `auto` switches a DDP, FSDP or DeepSpeed model to `trickle`."""
 
+    is_deepspeed: bool
+    """Whether stricter conditions apply. Up to release 0.10.0, `auto` never switched a DeepSpeed
+    script, so such a script may rely on identical weights or on all of its free GPU memory."""
+    unreported_passes: int
+    """How many backward passes run before the one in which `Trial.after_pass` is first called."""
+
     def obstacle(self) -> str:
         """Return why the model cannot switch to `trickle` now, or an empty string."""
+
+    def script_parameters(self) -> Iterable[Tensor]:
+        """Return the model's parameters as the script sees them."""
 
     def has_spare_buckets(self) -> bool:
         """Return whether the model keeps an extra copy of the gradients that switching frees."""
@@ -168,6 +181,8 @@ class Trial:
         self._workers = process().groups.workers
         self._phase = _Phase.TIMING
         self._passes = 0
+        self._all_passes = model.unreported_passes
+        """Unlike `_passes`, this includes the passes whose timings were discarded."""
         self._timing = Timing(0.0, 0.0)
         self._roll: Notes | None = None
         self._roll_calls = 0
@@ -190,6 +205,7 @@ class Trial:
         if self._phase is _Phase.DECIDED:
             return False
         self._passes += 1
+        self._all_passes += 1
         self.collectives = 0
         self.watch.on_pass()
         if self._phase is not _Phase.TIMING:
@@ -216,17 +232,27 @@ class Trial:
             return
         if self._last_obstacle():
             gc.collect()  # The obstacle may be a wrapper or optimizer that the script has dropped.
-        own = [self._last_obstacle(), self.watch.learning_rate()]
-        obstacles, rates = zip(*self._gather(own), strict=True)
+        has_trainer = trainer.is_training(self._model.script_parameters())
+        own = [self._last_obstacle(), self.watch.learning_rate(), self._steps(), has_trainer]
+        obstacles, rates, steps, have_trainers = zip(*self._gather(own), strict=True)
+        has_trainer = all(have_trainers)
         obstacle = next(filter(None, obstacles), "")
         if not obstacle and max(rates) - min(rates) > _RATE_TOLERANCE * max(rates):
             obstacle = "the workers' learning rates differ"
         if not (obstacle or self._is_beside_trickle):
-            obstacle = self._lack_of_room() or self._lack_of_gain()
+            obstacle = self._lack_of_room(has_trainer=has_trainer) or self._lack_of_gain()
+        # This check comes last, so that the option that it recommends really leads to a switch.
+        if not (obstacle or has_trainer):
+            obstacle = self._lack_of_permission()
         if obstacle:
             self._stay(obstacle)
         else:
-            self._hand_over()
+            self._hand_over(max(steps))
+
+    def _steps(self) -> int:
+        """Return the number of training steps so far, including the one that is ending."""
+        # DeepSpeed counts a step that it skips after an overflow, and has one pass in each step.
+        return self._all_passes if self._model.is_deepspeed else self.watch.steps + 1
 
     def _call_roll(self) -> bool:
         """Return whether all workers have reached this optimizer step, waiting for a limited time.
@@ -318,7 +344,7 @@ class Trial:
         own = self._model.obstacle() or self.watch.last_obstacle()
         return own or handover.obstacle_beside(self._parameters)
 
-    def _lack_of_room(self) -> str:
+    def _lack_of_room(self, *, has_trainer: bool) -> str:
         """Check that every worker has enough memory for `trickle`, and choose where its state goes.
 
         Return a description of the shortage, or an empty string. All ranks must call this.
@@ -333,6 +359,8 @@ class Trial:
             workers_on_host=len(self._workers.neighbors),
             # Within a host, the flat gradients of bsp take the place of the buckets.
             frees_buckets=self._next_rule == "trickle" and self._model.has_spare_buckets(),
+            needs_margin=self._model.is_deepspeed,
+            saves_itself=not has_trainer,
         )
         if any(accelerator.is_gpu(weight.device) for weight in weights):
             self._state = state
@@ -354,6 +382,26 @@ class Trial:
             return ""
         return wording.update_is_too_slow(seconds, self._timing.link)
 
+    def _lack_of_permission(self) -> str:
+        """Return why a script with its own loop must not switch unless the user allows it, or "".
+
+        The Trainer decides when to save or stop from gathered metrics. Another loop may use each
+        worker's own validation loss, which the first steps cannot reveal.
+        """
+        if not self._model.is_deepspeed or auto_options(os.environ[rule_names.RULE_VARIABLE]).allow:
+            return ""
+        return (
+            "the script uses DeepSpeed without the Hugging Face Trainer, and may need identical "
+            f"weights on all workers. Waiting for the network takes {self._share():.0%} of each "
+            "step. If the script decides when to save, stop or lower the learning rate only from "
+            "values that are the same on all workers, such as an all-reduced loss, restart it with "
+            f"{rule_option('auto:allow=trickle')} to train faster"
+        )
+
+    def _share(self) -> float:
+        """Return the fraction of each step that is spent waiting for the network."""
+        return self._timing.link / self._timing.step
+
     def _stay(self, obstacle: str) -> None:
         self.close()
         stay(self._report, obstacle)
@@ -368,17 +416,18 @@ class Trial:
         # With several workers on a host, bsp runs within the hosts and trickle between them.
         return "trickle" if self._workers.size == self._workers.host_count else "bsp/trickle"
 
-    def _hand_over(self) -> None:
+    def _hand_over(self, steps: int) -> None:
         for trial in list(open_trials):
             trial.close()
-        rule, timing = self._next_rule, self._timing
+        rule = self._next_rule
         if self._workers.rank == 0:
-            share = None if self._is_beside_trickle else timing.link / timing.step
-            facts = self._report.name, rule, self.watch.steps + 1, share
+            share = None if self._is_beside_trickle else self._share()
+            facts = self._report.name, rule, steps, share
             say(wording.auto_hands_over(*facts, uses_host_memory=self._uses_host_memory))
         # All workers have the same votes and the same weights. No worker may back out from here on,
         # because a worker that stayed on qsgd would wait forever for gradients.
         collectives.observer = None
+        step_numbers.continue_after(steps, self._all_passes)
         failure.advice = (
             f"the auto rule switched to {rule} during this run. You can prevent the switch by "
             f"using {rule_option('qsgd')} instead"

@@ -27,6 +27,7 @@ from arignote.base import failure, internals, wording
 from arignote.base.errors import LostWorkerError, UserError, sentences
 from arignote.base.internals.ddp import SAVE
 from arignote.base.log import logger
+from arignote.base.step_numbers import pass_count, step_name
 from arignote.comm.base import Communicator
 from arignote.comm.diagnosis import name_wait
 from arignote.comm.keepalive import Keepalive
@@ -45,7 +46,8 @@ _STUCK_SECONDS = 3.0
 block all workers. This is an estimate, and must exceed the delay in the test script `late_skip`.
 """
 _IDLE_NAP_SECONDS = 0.02
-_SAME_FOR_SAVES = "All workers must also agree on when to save a checkpoint."
+_LEFT_LOOP = "One of them has left its training loop early"
+_SAVES_ALONE = "has decided on its own to save a checkpoint or to evaluate"
 _SAVE_ADVICE = (
     "All workers must save a checkpoint together. Their validation losses can differ, so choose "
     "the best checkpoint by a value that is the same on all workers, such as the all-reduced loss."
@@ -70,6 +72,8 @@ class Progress:
         self._keepalive = Keepalive(comm)
         self._journal = Journal(comm, self._on_step)
         self._own = self._journal.own
+        self._earlier_passes = pass_count(0)
+        """The backward passes that ran under `qsgd` before this object began to count them."""
         self.slots: list[Slots] = []
         self.skips = Skips(self._journal)
         self._steps: OrderedDict[tuple[int, Position], dict[int, StepEntry]] = OrderedDict()
@@ -216,10 +220,10 @@ class Progress:
         if abs(own - theirs) > _RATE_TOLERANCE * max(own, theirs):
             self._warn(
                 "rates",
-                f"the learning rate at step {step.number} is {own:g} on worker 0 but {theirs:g} "
-                f"on worker {other} (averaged over parameter groups). All workers must use the "
-                "same learning rate. Step the scheduler even when a worker skips an optimizer "
-                "step, and all-reduce the loss before passing it to ReduceLROnPlateau.",
+                f"the learning rate at {step_name(step.number)} is {own:g} on worker 0 but "
+                f"{theirs:g} on worker {other} (averaged over parameter groups). All workers must "
+                "use the same learning rate. Step the scheduler even when a worker skips an "
+                "optimizer step, and all-reduce the loss before passing it to ReduceLROnPlateau.",
                 logger.warning,
             )
 
@@ -313,8 +317,8 @@ class Progress:
         return has_other_step or bool(peer.doing and not peer.has_left and not self._own.doing)
 
     def _stuck(self, peer: Worker, what: str) -> UserError:
-        theirs = peer.position.passes
-        own = self._own.position.passes
+        theirs = self._earlier_passes + peer.position.passes
+        own = self._earlier_passes + self._own.position.passes
         worker_positions = (
             f"worker {peer.rank} is at {peer.doing or STEP} after {theirs:,} backward passes, but "
             f"worker {self.comm.rank} is waiting at {what} after {own:,} backward passes"
@@ -328,12 +332,10 @@ class Progress:
                 "batches."
             )
         if theirs != own:
-            line = (
-                f"{worker_positions}. One of them has left its training loop early. "
-                f"{wording.SAME_NUMBER_OF_BATCHES}"
-            )
-            # A collective may also be the barrier that follows a save by worker 0.
-            return UserError(line if peer.has_left else f"{line} {_SAME_FOR_SAVES}")
+            # A collective may also be a barrier within a save, after which the training goes on.
+            has_left = (peer if theirs < own else self._own).has_left
+            cause = f"{_LEFT_LOOP}." if has_left else f"{_LEFT_LOOP}, or {_SAVES_ALONE}."
+            return UserError(f"{worker_positions}. {cause} {wording.SAME_NUMBER_OF_BATCHES}")
         if self._has_skipped(peer):
             return UserError(
                 f"{worker_positions}. Worker {peer.rank} skipped an optimizer.step() call. Decide "

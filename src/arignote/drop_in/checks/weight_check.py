@@ -26,6 +26,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from arignote.base import accelerator, env_vars, internals, wording
 from arignote.base.accelerator import Reading
+from arignote.base.step_numbers import step_number
 from arignote.comm.base import Communicator
 from arignote.comm.notes import Notes, Topic
 from arignote.comm.waiting import say
@@ -293,11 +294,12 @@ class WeightCheck:
             f"worker {worker} on {env_vars.host_of(worker, peers[worker].host)}"
             for worker in (self._ranks[0], rank)
         )
-        facts = self._title, names, (first, other), (self._equal_at, taken.step - 1)
+        facts = self._title, names, (first, other)
         if self._are_frozen:
-            say(wording.frozen_weights_differ(*facts, rule_option("qsgd")))
+            steps = step_number(self._equal_at), step_number(taken.step - 1)
+            say(wording.frozen_weights_differ(*facts, steps, rule_option("qsgd")))
         else:
-            say(wording.weights_differ(*facts))
+            say(wording.weights_differ(*facts, (self._equal_at, taken.step - 1)))
         self.close()
 
 

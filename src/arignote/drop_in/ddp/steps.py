@@ -12,6 +12,7 @@ import torch
 
 from arignote.base.internals.reducer import common_parameters
 from arignote.base.log import logger
+from arignote.base.step_numbers import step_name
 from arignote.comm.notes import Notes, Topic
 from arignote.drop_in.checks import unused_rule
 from arignote.drop_in.checks.desync import Progress
@@ -198,7 +199,7 @@ class Steps(EntryPoint):
         is_timed = timer is not None and timer.is_timing and timer.enter()
         # A closure's backward pass runs inside an optimizer step, where the rule cannot run.
         if not self.session.is_updating:
-            for _ in range(self._slots.rounds_to_catch_up(f"step {self.session.rule.steps + 1}")):
+            for _ in range(self._slots.rounds_to_catch_up(step_name(self.session.rule.steps + 1))):
                 Session.step_without_update([self.session])
         self._open_slot(self._slots, is_pass=True)
         if timer is not None and is_timed:
@@ -282,7 +283,7 @@ class Steps(EntryPoint):
 
     def _open_slot(self, slots: Slots, *, is_pass: bool) -> None:
         session = self.session
-        what = f"step {session.rule.steps + 1}"
+        what = step_name(session.rule.steps + 1)
         # Sync right before the first step, to include any weights that the script has loaded.
         wants_meeting = session.driver.wants_meeting or not (is_pass or session.steps)
         if slots.open(what, is_pass=is_pass, wants_meeting=wants_meeting):

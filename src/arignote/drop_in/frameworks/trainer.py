@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any
 
 from arignote.base.internals.trainer import before_logging
 
 if TYPE_CHECKING:
-    from torch import nn
+    from torch import Tensor, nn
 
 _counting_alone: list[Any] = []
 """The `TrainingArguments` that `count_tokens_alone` has changed."""
@@ -115,10 +115,22 @@ def is_fetching_for_training() -> bool:
     return any(frame.f_code.co_name == "get_batch_samples" for frame, _ in walk_stack(None))
 
 
-def _calling_trainers() -> list[Any]:
-    """Return the Hugging Face Trainer instances that are on the current call stack."""
+def is_training(parameters: Iterable[Tensor]) -> bool:
+    """Return whether a Trainer's `train` is running, and its model has these parameters.
+
+    A script that calls `Trainer.training_step` from its own loop does not count, and neither does a
+    separate model that a callback trains.
+    """
+    own = set(map(id, parameters))
+    models = (trainer.model for trainer in _calling_trainers("train"))
+    return any(not own.isdisjoint(map(id, model.parameters())) for model in models)
+
+
+def _calling_trainers(method: str = "") -> list[Any]:
+    """Return the Hugging Face Trainers that are running `method`, or any method, in this thread."""
     trainer = getattr(sys.modules.get("transformers.trainer"), "Trainer", None)
     if trainer is None:
         return []
-    callers = [frame.f_locals.get("self") for frame, _ in walk_stack(None)]
+    frames = (frame for frame, _ in walk_stack(None) if method in ("", frame.f_code.co_name))
+    callers = [frame.f_locals.get("self") for frame in frames]
     return [caller for caller in callers if isinstance(caller, trainer)]

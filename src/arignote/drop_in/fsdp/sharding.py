@@ -34,6 +34,7 @@ from arignote.drop_in.fsdp.shard_access import shard_access
 from arignote.drop_in.speedup.progress import record_steps
 from arignote.drop_in.tracking.workers import ranks_by_host
 from arignote.drop_in.unsupported import rule_option, sharding
+from arignote.rules.trickle import placement
 from arignote.session.record import of_process
 
 
@@ -63,6 +64,9 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
     own = hosts.mesh_for(mesh, layout.dimension, is_kept=is_kept)
     sharding.meshes.add(mesh if is_kept else own)
     failure.substituted_arguments.update(("mesh", "placements"))
+    if dist.get_rank() in ranks_by_host()[0]:
+        # For a full state dict, rank 0 gathers both of Adam's moments in host memory.
+        placement.checkpoint_copies = 2
     _patch_torch()
     qsgd = with_qsgd.rule_for(mesh, layout.dimension)
     _note_cost(own.size(), layout.shards)

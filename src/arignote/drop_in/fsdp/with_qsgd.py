@@ -73,6 +73,9 @@ class Qsgd:
         has_script_hook: whether the script has given any unit an all-reduce hook.
     """
 
+    is_deepspeed = False
+    unreported_passes = 0
+
     def __init__(self, link: ShardExchange) -> None:
         self.link = link
         self.sees_end = False
@@ -135,6 +138,10 @@ class Qsgd:
         if any(map(has_gradient_hooks, parameters)) or self.has_script_hook:
             return "the script has hooks that expect gradients averaged over all workers"
         return ""
+
+    def script_parameters(self) -> list[Tensor]:
+        """Return the sharded parameters of all FSDP models."""
+        return [shard.parameter() for shard in self._shards]
 
     def has_spare_buckets(self) -> bool:
         """Return False, because FSDP keeps no gradient buckets that switching would free."""

@@ -20,7 +20,27 @@ class QsgdOptions(Options):
 
 
 class AutoOptions(Options):
-    """The `auto` rule has no options. To set options, select `qsgd` or `trickle` directly."""
+    """The options of `auto`. To set other options, select `qsgd` or `trickle` directly."""
+
+    allow: Literal["trickle"] | None = None
+    """With `allow=trickle`, `auto` may also switch a DeepSpeed script that does not use the Hugging
+    Face Trainer. The script must not rely on identical weights on all workers. The option has no
+    effect on DDP and FSDP scripts."""
+
+
+def auto_options(rule: str) -> AutoOptions:
+    """Parse an `auto` rule string and return its options.
+
+    Raises:
+        UserError: the rule has an option other than `allow=trickle`.
+    """
+    spec = parse_spec(rule)
+    if spec.arguments or dict(spec.options) not in ({}, {"allow": "trickle"}):
+        raise UserError(
+            f"the only option of the auto rule is allow=trickle, but got {rule!r}. To set other "
+            "options, select the qsgd or trickle rule instead."
+        )
+    return parse_options(AutoOptions, spec, "rule auto")
 
 
 def checked_options(rule: str, exchange: str | None) -> QsgdOptions:
@@ -30,12 +50,11 @@ def checked_options(rule: str, exchange: str | None) -> QsgdOptions:
         UserError: an option is invalid, or an exchange strategy is also selected.
     """
     spec = parse_spec(rule)
-    if spec.name == AUTO_RULE and (spec.arguments or spec.options):
-        raise UserError(
-            f"the auto rule does not take options, but got {rule!r}. Remove the options, or use "
-            "them with the qsgd or trickle rule."
-        )
-    options = parse_options(QsgdOptions, spec, "rule qsgd")
+    if spec.name == AUTO_RULE:
+        auto_options(rule)
+        options = QsgdOptions()
+    else:
+        options = parse_options(QsgdOptions, spec, "rule qsgd")
     if exchange and exchange != AUTO:
         raise UserError(
             f"the {spec.name} rule handles communication itself, so it cannot be combined with the "

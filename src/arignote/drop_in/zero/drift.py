@@ -4,6 +4,7 @@ Before steps 1, 2, 4 and so on, the workers all-reduce the minimum and maximum o
 weights. They read the result one step later, to avoid a GPU synchronization.
 
 Under `trickle`, the trained weights differ by design, so the rule's common weights are compared.
+Frozen ZeRO-3 partitions may hold a moving average there, so they only cause a warning.
 """
 
 from __future__ import annotations
@@ -14,10 +15,12 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from arignote.base import wording
 from arignote.base.accelerator import Reading
 from arignote.base.internals import deepspeed
+from arignote.comm.waiting import say
 from arignote.drop_in.checks.weight_check import Layout, Values, differing
-from arignote.drop_in.unsupported import rule_option, stop
+from arignote.drop_in.unsupported import equal_weights_rule, rule_option, stop
 from arignote.replica.probe import can_sample, sample
 
 if TYPE_CHECKING:
@@ -28,6 +31,7 @@ _RARELY = 256
 _ELEMENTS = 16
 """A sample has at most this many elements of each tensor."""
 _COMMON_ELEMENTS = 4096
+_COMMON = "trickle's shared copy of the weights"
 
 
 class Drift:
@@ -39,11 +43,14 @@ class Drift:
         self._steps = 0
         self._taken: tuple[Layout, Reading] | None = None
         self._first: tuple[Layout, Values] | None = None
+        self._equal_after = 0
+        """The last step after which the weights were found to be equal."""
+        self._has_warned = False
 
     def before_step(self, module: nn.Module, trickling: Trickling | None = None) -> None:
         """Check the previous weight sample, and take a new one if due. All ranks must call this."""
         if self._taken is not None:
-            self._compare(*self._taken)
+            self._compare(module, *self._taken)
         self._steps = steps = self._steps + 1
         is_due = steps & (steps - 1) == 0 or steps % _RARELY == 0
         self._taken = self._take(module, trickling) if is_due else None
@@ -64,7 +71,9 @@ class Drift:
         }
         if trickling is not None:
             (common,) = trickling.rule.common_state()
-            parts["trickle's shared copy of the weights"] = sample(common, _COMMON_ELEMENTS)
+            parts[_COMMON] = sample(common, _COMMON_ELEMENTS)
+            # The all-reduce below would wait forever for a host that does not begin this step.
+            trickling.any_host(False)
         if not parts:
             return None
         precisions = [torch.finfo(part.dtype).eps for part in parts.values()]
@@ -77,14 +86,21 @@ class Drift:
         dist.all_reduce(bounds, dist.ReduceOp.MAX, self._group)
         return layout, Reading(bounds)
 
-    def _compare(self, layout: Layout, reading: Reading) -> None:
+    def _compare(self, module: nn.Module, layout: Layout, reading: Reading) -> None:
         bounds = reading.get().numpy()
         if bounds[:, -1].sum():
             return  # The common weights are only equal after the same number of rounds.
         largest, negated = bounds[:, :-1]
         if self._first is None or self._first[0] != layout:
             self._first = layout, largest
-        if names := differing(largest, -negated, layout, self._first[1]):
+        names = differing(largest, -negated, layout, self._first[1])
+        # The sample was taken in the previous step, before its update.
+        if not names:
+            self._equal_after = self._steps - 1
+        elif _COMMON in layout.names and _COMMON not in names:
+            self._warn_about_frozen(module, names)
+        else:
+            names = [_COMMON] if _COMMON in names else names
             more = f" and {len(names) - 1} more" if len(names) > 1 else ""
             stop(
                 f"the weights differ between hosts before step {self._steps} (in "
@@ -92,3 +108,11 @@ class Drift:
                 "same learning rate and modify the weights in the same way. If your script needs "
                 f"them to differ, run it without {rule_option()} instead."
             )
+
+    def _warn_about_frozen(self, module: nn.Module, names: list[str]) -> None:
+        if not self._has_warned and dist.get_rank() == 0:
+            title = f"DeepSpeed({type(module).__name__})"
+            steps = self._equal_after, self._steps - 1
+            workers = "the first host", "another host"
+            say(wording.frozen_weights_differ(title, names, workers, steps, equal_weights_rule()))
+        self._has_warned = True

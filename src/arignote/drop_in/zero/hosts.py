@@ -9,6 +9,7 @@ from weakref import WeakSet
 
 import torch.distributed as dist
 
+from arignote.base.errors import UserError
 from arignote.drop_in.groups import process_group
 from arignote.drop_in.tracking import collectives
 from arignote.drop_in.tracking.workers import ranks_by_host
@@ -87,6 +88,8 @@ def run_collective(name: str, call: Callable[[], T]) -> T:
     with collectives.within_rule():
         try:
             return collectives.watched(name, call)
+        except UserError:
+            raise
         except RuntimeError:
             # If a worker has left its loop under trickle, gloo only reports a closed connection.
             if collectives.progress is not None:

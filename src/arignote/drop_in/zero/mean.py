@@ -131,12 +131,10 @@ class Mean:
         """
         if not (self._rule and self._engine.fp16_enabled()):
             return overflow
-        flag = torch.full((1,), bool(overflow), dtype=torch.int32, device=self._device)
-        share = partial(dist.all_reduce, flag, dist.ReduceOp.MAX, hosts.grid().peers)
-        meter().timed(
+        share = partial(self._running_rule().any_host, bool(overflow))
+        return meter().timed(
             "exchange", partial(hosts.run_collective, "DeepSpeed's overflow check", share)
         )
-        return bool(flag)
 
     def after_verdict(self) -> None:
         """Clear the gradient partitions if the optimizer has detected an overflow.

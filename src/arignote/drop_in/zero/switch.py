@@ -4,29 +4,39 @@ from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from arignote.base import accelerator
+from arignote.base.checksums import checksum_of
+from arignote.base.internals import deepspeed
 from arignote.drop_in.auto.eligibility import Watch
 from arignote.drop_in.driver import Driver
 from arignote.drop_in.zero import hosts
 from arignote.drop_in.zero.masters import Masters, unsupported_feature
+from arignote.replica.probe import can_sample
 
 
 class EngineWatch(Watch):
     """Monitors ZeRO steps and master weights to check whether switching to `trickle` is safe.
 
     ZeRO calls the underlying optimizer once per parameter group, so its hooks do not mark steps.
+
+    Args:
+        trained: the `id` of each parameter that the engine trains.
     """
 
-    def __init__(self, weights: Sequence[Tensor], masters: Masters, inner: Optimizer) -> None:
+    def __init__(
+        self, weights: Sequence[Tensor], masters: Masters, inner: Optimizer, trained: Set[int]
+    ) -> None:
         super().__init__(weights)
         self._masters = masters
         self._inner = weakref.ref(inner)
+        self._untrained = _untrained_checksums(trained)
+        self._trained = trained
 
     def before_update(self, optimizer: Optimizer) -> None:
         pass
@@ -60,8 +70,37 @@ class EngineWatch(Watch):
         for weight in self._parameters:
             weight.data = weight.new_empty(0)
 
+    def on_write(self) -> None:
+        """Record that the script has modified a parameter inside `GatheredParameters`."""
+        # Under trickle, the hosts' values would differ, so each write would be sent in full.
+        self._obstacle = self._obstacle or (
+            "the script modifies parameters inside GatheredParameters during training, for example "
+            "to keep a moving average"
+        )
+
+    def last_obstacle(self) -> str:
+        if obstacle := super().last_obstacle():
+            return obstacle
+        now = _untrained_checksums(self._trained) if self._untrained else {}
+        if all(now.get(key, first) == first for key, first in self._untrained.items()):
+            return ""
+        return (
+            "the script modifies frozen ZeRO-3 parameters during training, for example to keep a "
+            "moving average"
+        )
+
     def own_optimizers(self) -> list[Optimizer]:
         return [self._masters.optimizer]
+
+
+def _untrained_checksums(trained: Set[int]) -> dict[tuple[int, int], int]:
+    """Return a checksum of each ZeRO-3 partition in this process that is not in `trained`.
+
+    A sample would miss a slowly moving average in bf16, in which only a few elements change.
+    """
+    parameters = (one for one in deepspeed.partitioned_parameters() if id(one) not in trained)
+    parts = {deepspeed.id_of(one): deepspeed.stored_part(one) for one in parameters}
+    return {key: checksum_of([part]) for key, part in parts.items() if can_sample(part)}
 
 
 class Candidate:
@@ -72,6 +111,9 @@ class Candidate:
         has_read: returns whether the script has asked for a gradient.
     """
 
+    is_deepspeed = True
+    unreported_passes = 0
+
     def __init__(
         self,
         engine: Any,
@@ -81,6 +123,7 @@ class Candidate:
     ) -> None:
         self._has_read = has_read
         self._start = start
+        self._module = weakref.ref(engine.module)
         self._device = engine.device
         self._feature = unsupported_feature(engine)
         self.watch: EngineWatch | None = None
@@ -88,7 +131,8 @@ class Candidate:
         if not self._feature:
             self._masters = Masters(engine)
             weights = [nn.Parameter(view, requires_grad=False) for view in self._masters.attach()]
-            self.watch = EngineWatch(weights, self._masters, engine.basic_optimizer)
+            trained = {id(one) for one in engine.module.parameters() if one.requires_grad}
+            self.watch = EngineWatch(weights, self._masters, engine.basic_optimizer, trained)
         driver.start_trial(weights, self, self.watch)
 
     def obstacle(self) -> str:
@@ -98,6 +142,11 @@ class Candidate:
         if len(hosts.trained_engines) > 1:
             return "the script trains several DeepSpeed engines"
         return "the script reads the averaged gradients" if self._has_read() else ""
+
+    def script_parameters(self) -> list[Tensor]:
+        """Return the parameters of the engine's module, rather than their master weights."""
+        module = self._module()
+        return [] if module is None else list(module.parameters())
 
     def has_spare_buckets(self) -> bool:
         """Return False, because switching frees no gradient buckets under DeepSpeed."""
@@ -116,4 +165,7 @@ class Candidate:
 
     def hand_over(self, rule: str) -> None:
         """Switch to the cross-host part of `rule`, since ZeRO already synchronizes each host."""
+        if accelerator.is_gpu(self._device):
+            # Otherwise, the state could split a cached block that the activations need as a whole.
+            accelerator.free_cached_memory()
         self._start(rule.rpartition("/")[2])

@@ -6,7 +6,8 @@ group contains all workers. So before each such broadcast, the source sends the 
 *peers*, the same local rank on the other hosts. Every save makes these broadcasts too, so the peers
 first compare checksums.
 
-Under `trickle` the checksums always differ, so only what the source has modified is sent.
+Under `trickle` the checksums always differ, so only what the source has modified is sent. While
+`auto` is deciding, such a modification keeps the script on `qsgd`.
 """
 
 from __future__ import annotations
@@ -23,8 +24,13 @@ from torch import Tensor
 
 from arignote.base.checksums import checksum_of
 from arignote.base.internals import deepspeed
+from arignote.comm.waiting import say
+from arignote.drop_in.auto.step_hooks import open_trials
 from arignote.drop_in.qsgd.start import differing
+from arignote.drop_in.tracking import collectives
+from arignote.drop_in.unsupported import equal_weights_rule
 from arignote.drop_in.zero import hosts
+from arignote.drop_in.zero.switch import EngineWatch
 from arignote.session.process import process
 
 _WHAT = "DeepSpeed's broadcast of weights"
@@ -33,7 +39,9 @@ _writers: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 _writer: list[int] = []
 """The `modifier_rank` of the `GatheredParameters` context that is currently exiting."""
 _checksums: WeakKeyDictionary[Any, list[int]] = WeakKeyDictionary()
-"""Under `trickle`, the checksums of the parameters that each context has gathered on the source."""
+"""The checksums of the parameters that each context has gathered on the source, if needed."""
+_steps_with_writes: set[int] = set()
+"""The first two steps under `trickle` after which modified parameters had to be sent."""
 _unmodified: set[int] = set()
 """The addresses of the parameters that the source has only read, in the context that is ending."""
 
@@ -108,11 +116,16 @@ def _start_gathering(original: Callable[..., Any], context: Any) -> Any:
     is_writing = context.enabled and context.src_rank is not None
     if (
         is_writing
-        and process().rules_without_session
+        and (process().rules_without_session or _watches())
         and hosts.is_of_host(deepspeed.group_of(context.params[0]))
     ):
         _checksums[context] = _checksums_on_source(context)
     return result
+
+
+def _watches() -> list[EngineWatch]:
+    """Return the watches of the engines that `auto` may still switch to `trickle`."""
+    return [trial.watch for trial in open_trials if isinstance(trial.watch, EngineWatch)]
 
 
 def _checksums_on_source(context: Any) -> list[int]:
@@ -120,18 +133,41 @@ def _checksums_on_source(context: Any) -> list[int]:
     return [checksum_of([parameter]) for parameter in context.params if is_source]
 
 
-def _note_unmodified(context: Any) -> None:
+def _look_for_writes(context: Any) -> None:
     pairs = zip(_checksums.pop(context), _checksums_on_source(context), strict=True)
     own = [before == after for before, after in pairs]
-    are_same = process().groups.workers.allgather_object(own, _WHAT)[_writers.get(context, 0)]
+    if not all(own):
+        for watch in _watches():
+            watch.on_write()
+    if not process().rules_without_session:
+        return
+    # If only some hosts are saving, the others must learn that this worker is waiting for them.
+    if collectives.progress is not None:
+        collectives.progress.before_collective(str(collectives.place_of("GatheredParameters")))
+    gather = functools.partial(process().groups.workers.allgather_object, own, _WHAT)
+    are_same = hosts.run_collective(_WHAT, gather)[_writers.get(context, 0)]
     _unmodified.update(parameter.data_ptr() for parameter in compress(context.params, are_same))
+    if not all(are_same):
+        _warn_about_repeated_writes(process().rules_without_session[-1].rule.steps)
+
+
+def _warn_about_repeated_writes(step: int) -> None:
+    if len(_steps_with_writes) < 2:
+        _steps_with_writes.add(step)
+        if len(_steps_with_writes) == 2 and dist.get_rank() == 0:
+            say(
+                "the script keeps modifying parameters inside GatheredParameters, and with trickle "
+                "they are sent uncompressed each time. The speedup estimate leaves out this "
+                "traffic. If it occurs in most steps, as with a moving average of the model, use "
+                f"{equal_weights_rule()} instead."
+            )
 
 
 def _end_gathering(original: Callable[..., Any], context: Any, *error: Any) -> Any:
     _writer[:] = [_writers[context]] if context in _writers else []
     try:
         if context in _checksums:
-            hosts.run_collective(_WHAT, functools.partial(_note_unmodified, context))
+            _look_for_writes(context)
         return original(context, *error)
     finally:
         _writer.clear()

@@ -16,6 +16,8 @@ import torch
 
 from arignote.base.log import logger
 from arignote.base.outage import timeout_for_outage
+from arignote.base.step_numbers import step_name
+from arignote.comm.gloo import GlooCommunicator
 from arignote.comm.link_rate import find_link_rate
 from arignote.comm.process_groups import ProcessGroups
 from arignote.config.exchange_spec import exchange_spec
@@ -63,6 +65,10 @@ class Trickling:
             # If each group of peers measured the bandwidth, they would compete for it.
             peers.link_rate = find_link_rate(everyone)
         device = self._masters.attach()[0].device
+        # On the rule's connections, a step's checks would queue behind the messages in flight.
+        separate = everyone.for_script() if isinstance(everyone, GlooCommunicator) else everyone
+        self._peers = separate.split(self._host.rank)
+        self._peers.timeout_seconds = peers.timeout_seconds
         groups = ProcessGroups(peers, peers, 0)
         self.rule = open_rule(RuleSpec(text), exchange_spec("auto"), groups, device)
         self.rule.start(self._masters)
@@ -97,6 +103,14 @@ class Trickling:
             self._masters.detach()
         return result
 
+    def any_host(self, flag: bool) -> bool:
+        """Return whether any host passes true in this step. All ranks must call this.
+
+        Unlike a collective of torch, this wait ends with an error if another worker has not begun
+        the step and is waiting for this one, for example to save a checkpoint.
+        """
+        return bool(self._peers.allreduce_scalars([flag], step_name(self.rule.steps + 1))[0])
+
     def _before_update(self) -> None:
         # This lets worker 0 notice different learning rates, or a worker that has left its loop.
         rate = fmean(float(group["lr"] or 0) for group in self._masters.optimizer.param_groups)
@@ -110,7 +124,7 @@ class Trickling:
         self._driver.before_optimizers(self._masters)
 
     def _open_slot(self) -> None:
-        what = f"step {self.rule.steps + 1}"
+        what = step_name(self.rule.steps + 1)
         if self.slots.open(what, is_pass=True, wants_meeting=self._driver.wants_meeting):
             self._driver.meet(self._masters)
 
@@ -137,6 +151,7 @@ class Trickling:
         self._progress.slots.remove(self.slots)
         self.rule.finish(self._masters)
         self.rule.comm.close()
+        self._peers.close()
         self._host.close()
         self._driver.free()
 

@@ -16,6 +16,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 from arignote.base.errors import UserError
+from arignote.base.step_numbers import step_name
 from arignote.rules.base import Rule, StepInput, StepResult
 from arignote.rules.bsp.options import BSPOptions
 
@@ -80,7 +81,7 @@ class Update(ABC):
 
     def what(self) -> str:
         """Return a description of the current exchange for error messages."""
-        return f"the gradient exchange of step {self.rule.steps + 1}"
+        return f"the gradient exchange of {step_name(self.rule.steps + 1)}"
 
     def synchronize(self, step_input: StepInput) -> StepResult:
         """Wait for all workers, and combine their sample counts, losses and control flags."""
@@ -117,7 +118,7 @@ class Update(ABC):
             route.all_gather_(vector, what)
 
         def allreduce(value: float) -> float:
-            return float(self.comm.allreduce_scalars([value], f"step {self.rule.steps + 1}")[0])
+            return float(self.comm.allreduce_scalars([value], step_name(self.rule.steps + 1))[0])
 
         common = [one for vector in replica.parameters if (one := route.make_common(vector))]
         slices = [route.own_slice(vector.numel()) for vector in replica.parameters]
@@ -240,7 +241,7 @@ class Replicated(Update):
             signals = self.rule._send_signals(step_input)
             with self.overlap.meanwhile():
                 self.recorder.end("calc")
-                result = signals.wait(f"step {self.rule.steps + 1}")
+                result = signals.wait(step_name(self.rule.steps + 1))
             self.recorder.end("sync")
             self.overlap.start_rest(step_input.samples)
             self.recorder.sent(self.overlap.wait())

@@ -80,6 +80,7 @@ from pydantic import Field
 from arignote.base.errors import UserError
 from arignote.base.lazy import torch
 from arignote.base.log import session_logger
+from arignote.base.step_numbers import step_name
 from arignote.rules import replaced
 from arignote.rules.base import RuleOptions, StepInput, StepResult
 from arignote.rules.consensus import restored
@@ -203,7 +204,7 @@ class Trickle(Lockstep):
         self._weights.adopt(replica)
 
     def _drop_messages(self) -> None:
-        self._transport.drop(f"step {self.steps}")
+        self._transport.drop(step_name(self.steps))
 
     def _room_for_starts(self) -> Sequence[torch.Tensor]:
         return self._weights.common
@@ -263,7 +264,7 @@ class Trickle(Lockstep):
 
     def _synchronize(self) -> None:
         """Wait for all in-flight messages. All ranks must call this between two steps."""
-        what = f"step {self.steps + 1}"
+        what = step_name(self.steps + 1)
         # The trial steps have an all-reduce, which keeps the workers at the same step.
         if self._state.choice.amount is not None and not self._is_finished:
             self._transport.synchronize(what)
@@ -309,7 +310,7 @@ class Trickle(Lockstep):
         self._transport.gathers.close()
 
     def deliver(self) -> None:
-        what = f"step {self.steps}"
+        what = step_name(self.steps)
         if self._slots is None:
             self._transport.deliver(what)
         else:
@@ -333,7 +334,7 @@ class Trickle(Lockstep):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         # Only wait: dropping the messages would change the remainder, which `state` may alias.
-        self._transport.wait_for_all(f"step {self.steps}")
+        self._transport.wait_for_all(step_name(self.steps))
         if state["firsts"] != self._transport.firsts:
             raise UserError(
                 "this bsp/trickle checkpoint was saved with a different assignment of workers to "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from arignote.base.step_numbers import step_name
 from arignote.rules.base import Rule
 from arignote.rules.trickle.coefficients import PLAIN, Coefficients
 from arignote.rules.trickle.messages import AllGather
@@ -24,7 +25,7 @@ def advance(
     transport = state.transport
     weights = state.weights
     held = rule._replaced_weights
-    transport.wait_for_all(f"step {rule.steps}")
+    transport.wait_for_all(step_name(rule.steps))
     rule.recorder.end("comm")
     # Only stop flags must be kept: a worker with replaced weights flags its next message again.
     stops = any(gather.stop.any() for gather in transport.in_flight)

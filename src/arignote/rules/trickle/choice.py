@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from arignote.base import wording
 from arignote.base.accelerator import is_gpu
+from arignote.base.step_numbers import step_number
 from arignote.exchange.base import size_text
 from arignote.rules.trickle import amount
 from arignote.rules.trickle.amount import Amount
@@ -162,8 +163,8 @@ class AmountTuner:
         self._last_printed_step = step
         remark = _FEWER_LINES if self._printed_changes == _PRINTED_CHANGES else ""
         reason = (
-            f"retuned at step {step:,} for a step time of {1e3 * step_seconds:,.0f} ms and a "
-            f"bandwidth of about {self._rate_text(link)}"
+            f"retuned at step {step_number(step):,} for a step time of {1e3 * step_seconds:,.0f} "
+            f"ms and a bandwidth of about {self._rate_text(link)}"
         )
         return self._use(chosen, reason, remark, warns=warns)
 

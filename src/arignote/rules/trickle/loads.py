@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from arignote.base.step_numbers import step_name
 from arignote.rules.base import Rule, StepInput, StepResult
 from arignote.rules.trickle.state import State
 
@@ -60,7 +61,7 @@ def step_of_one_sender(rule: Rule, replica: Replica, step_input: StepInput) -> S
     """Run a step with a single sender, exchanging only control flags. All ranks must call this."""
     checks = [bool(rule._replaced_weights)]
     own = StepInput(step_input.samples, step_input.loss, step_input.stop, checks=checks)
-    result = rule._send_signals(own).wait(f"step {rule.steps}")
+    result = rule._send_signals(own).wait(step_name(rule.steps))
     if result.checks[0]:
         rule._agree_on_replaced(replica)
     rule.recorder.end("calc")

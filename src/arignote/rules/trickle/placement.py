@@ -26,11 +26,19 @@ of 2. The cap covers four steps, since a network too slow for 4 bits carries abo
 step."""
 _TEMPORARY_BYTES = 31
 """The temporary bytes per chunk element that the update pass needs without Triton."""
-_CHECKPOINT_COPIES = 3
-"""Saving a checkpoint may copy the weights and Adam's two moments from the GPU to the host."""
+_MARGIN = 0.25
+"""The fraction of a step's transient GPU memory that must remain free. The peak is known only for
+the first steps, and a longer batch or the evaluation may need more."""
+_MOST_CHECKPOINT_COPIES = 3
+"""A script's own code for saving may copy the weights and Adam's two moments to the host."""
 # This threshold was not tuned by measurement.
 _NEGLIGIBLE = 0.01
 """State that needs at most this fraction of free GPU memory, as with LoRA, starts on the GPU."""
+
+
+checkpoint_copies = 1
+"""How many copies of a worker's weights a checkpoint needs in host memory. `torch.save` copies one
+storage at a time, so the optimizer state adds nothing unless a framework gathers it first."""
 
 
 class Placement(NamedTuple):
@@ -72,29 +80,40 @@ def choose(
     hosts: int,
     workers_on_host: int,
     frees_buckets: bool = False,
+    needs_margin: bool = False,
+    saves_itself: bool = False,
 ) -> Placement:
     """Choose GPU or host memory for `trickle`'s state. Call this between steps, after warmup.
 
     Args:
         frees_buckets: whether the switch to `trickle` frees a copy of the gradients.
+        needs_margin: if false, the state may use up the GPU's margin when the host has no room.
+        saves_itself: whether the script has its own code for saving, whose memory is unknown.
     """
     sizes = sizes_of(weights, hosts)
     copies = (len(optimizers) != 1 or not is_known(optimizers[0])) - frees_buckets
-    is_on_host = False
-    for device in filter(accelerator.is_gpu, sizes):
-        own = sizes[device]
-        needed = own.messages + copies * own.weights
-        at_peak, now = accelerator.spare_bytes(device)
-        if needed + own.state > at_peak:
-            is_on_host = True
-            what = f"extra memory on GPU {device.index} even with its state in host memory"
-            if lack := _lack(needed, at_peak, what) or _lack(needed + own.temporaries, now, what):
-                return Placement("gpu", lack)
-    needed = _host_bytes(sizes, is_on_host=is_on_host, copies=max(copies, 0))
-    lack = _lack(needed * workers_on_host, limits.free_memory_bytes(), "extra host memory")
-    if is_on_host and lack:
-        return Placement("gpu", f"the GPU has no room for trickle's state, and {lack}")
-    return Placement("host" if is_on_host else "gpu", lack)
+    saved = _MOST_CHECKPOINT_COPIES if saves_itself else checkpoint_copies
+
+    def place(margin: float) -> Placement:
+        is_on_host = False
+        for device in filter(accelerator.is_gpu, sizes):
+            own = sizes[device]
+            needed = own.messages + copies * own.weights
+            at_peak, now = accelerator.spare_bytes(device)
+            if needed + own.state + margin * (now - at_peak) > at_peak:
+                is_on_host = True
+                what = f"extra memory on GPU {device.index} even with its state in host memory"
+                lack = _lack(needed, at_peak, what) or _lack(needed + own.temporaries, now, what)
+                if lack:
+                    return Placement("gpu", lack)
+        needed = _host_bytes(sizes, is_on_host=is_on_host, saved=saved, copies=max(copies, 0))
+        lack = _lack(needed * workers_on_host, limits.free_memory_bytes(), "extra host memory")
+        if is_on_host and lack:
+            return Placement("gpu", f"the GPU has no room for trickle's state, and {lack}")
+        return Placement("host" if is_on_host else "gpu", lack)
+
+    preferred = place(_MARGIN)
+    return place(0) if preferred.obstacle and not needs_margin else preferred
 
 
 def starts_on_host(weights: Sequence[Tensor], hosts: int, workers_on_host: int) -> bool:
@@ -103,38 +122,49 @@ def starts_on_host(weights: Sequence[Tensor], hosts: int, workers_on_host: int) 
     gpus = filter(accelerator.is_gpu, sizes)
     if all(sizes[one].state <= _NEGLIGIBLE * accelerator.spare_bytes(one)[1] for one in gpus):
         return False
-    return _host_has(_host_bytes(sizes, is_on_host=True), workers_on_host)
+    return not _lack_on_host(sizes, workers_on_host)
 
 
 def why_stay_on_host(weights: Sequence[Tensor], hosts: int, workers_on_host: int) -> str:
     """Return why state that started on the host should not move to the GPU, or an empty string."""
     sizes = sizes_of(weights, hosts)
-    # Host memory may have filled up since the start. If so, prefer the GPU, which at least raises
-    # an error when it runs out.
+    # Host memory may have filled up since the start. If so, a GPU without a margin is the smaller
+    # risk, because it at least raises an error when it runs out.
     allocated = sum(own.state for own in sizes.values())
-    if not _host_has(_host_bytes(sizes, is_on_host=True) - allocated, workers_on_host):
-        return ""
+    margin = 0 if _lack_on_host(sizes, workers_on_host, allocated) else _MARGIN
     for device in filter(accelerator.is_gpu, sizes):
-        needed = sizes[device].state + sizes[device].messages
-        at_peak, _ = accelerator.spare_bytes(device)
+        at_peak, now = accelerator.spare_bytes(device)
+        needed = sizes[device].state + sizes[device].messages + margin * (now - at_peak)
         if lack := _lack(needed, at_peak, f"extra memory on GPU {device.index}"):
             return lack
     return ""
 
 
-def _host_has(bytes_per_worker: float, workers: int) -> bool:
+def lack_for_cpu_weights(weights: Sequence[Tensor], hosts: int, workers_on_host: int) -> str:
+    """Describe a shortage of host memory for the weights on the CPU, or return an empty string.
+
+    These include the master weights of an offloaded optimizer. Their state has no other place.
+    """
+    on_cpu = [one for one in weights if not accelerator.is_gpu(one.device)]
+    return _lack_on_host(sizes_of(on_cpu, hosts), workers_on_host)
+
+
+def _lack_on_host(sizes: dict[torch.device, Sizes], workers: int, allocated: int = 0) -> str:
     # Under FSDP and DeepSpeed, the rule's communicator has only one worker from each host.
     workers = max(workers, int(os.environ.get("LOCAL_WORLD_SIZE") or 1))
-    return bytes_per_worker * workers <= limits.free_memory_bytes()
+    needed = _host_bytes(sizes, is_on_host=True, saved=checkpoint_copies) - allocated
+    return _lack(needed * workers, limits.free_memory_bytes(), "extra host memory")
 
 
-def _host_bytes(sizes: dict[torch.device, Sizes], *, is_on_host: bool, copies: int = 0) -> float:
-    """Return the host memory that one worker needs, including room to save a checkpoint."""
+def _host_bytes(
+    sizes: dict[torch.device, Sizes], *, is_on_host: bool, saved: int, copies: int = 0
+) -> float:
+    """Return the host memory that one worker needs, with `saved` copies for a checkpoint."""
     total = 0.0
     for device, own in sizes.items():
         if accelerator.is_gpu(device):
             # PyTorch rounds the pinned message buffer up to a power of two.
-            total += 2 * own.messages + is_on_host * (own.state + _CHECKPOINT_COPIES * own.weights)
+            total += 2 * own.messages + is_on_host * (own.state + saved * own.weights)
         else:
             total += own.messages + own.state + (copies + 1) * own.weights
     return total

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from arignote.base.step_numbers import step_name
 from arignote.rules.base import Rule
 from arignote.rules.slots import Slots
 from arignote.rules.trickle import changes, loads
@@ -49,7 +50,7 @@ def meet(rule: Rule, slots: Slots, state: State, replica: Replica) -> bool:
     """
     choice = state.choice
     rule.recorder.end("calc")
-    state.transport.wait_for_all(f"step {rule.steps + 1}")
+    state.transport.wait_for_all(step_name(rule.steps + 1))
     is_changed = loads.agree_in_meeting(rule, state, replica, is_first=slots.rounds == 0)
     was_on_trial = choice.amount is None
     if state.phase is Phase.CHOOSING:
@@ -76,7 +77,7 @@ def even_out(rule: Rule, slots: Slots, state: State, replica: Replica | None) ->
         transport.background.wait()
         if state.phase is Phase.CHANGING:
             changes.switch(rule, state, replica)
-        is_due = transport.wait_for_due(weights.amount.delay, f"step {rule.steps}") is not None
+        is_due = transport.wait_for_due(weights.amount.delay, step_name(rule.steps)) is not None
         rule.recorder.end("comm")
         gather = transport.next_gather()
         if replica is not None:

@@ -8,6 +8,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
 from arignote.base.accelerator import DeviceClock, is_gpu
+from arignote.base.step_numbers import step_name
 from arignote.recorder.phases import Clock, HostClock
 from arignote.rules.base import Rule
 from arignote.rules.trickle.amount import Amount
@@ -102,6 +103,6 @@ class State:
         if rule._slots is not None:
             rule._slots.fill()
         flags = Flags(stop, bool(rule._replaced_weights))
-        recorder.wire_bytes += self.transport.send(gather, flags, f"step {rule.steps}", timer)
+        recorder.wire_bytes += self.transport.send(gather, flags, step_name(rule.steps), timer)
         recorder.exchanges += 1
         recorder.end("comm")

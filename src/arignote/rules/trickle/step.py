@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from arignote.base.log import session_logger
+from arignote.base.step_numbers import step_name
 from arignote.recorder.phases import Clock
 from arignote.rules.base import Rule, StepInput, StepResult
 from arignote.rules.trickle import changes, loads, skips, trial
@@ -43,7 +44,7 @@ def step(rule: Rule, state: State, replica: Replica, step_input: StepInput) -> S
     transport = state.transport
     weights = state.weights
     slots = rule._slots  # Only a DDP script has slots, because its workers may skip steps.
-    what = f"step {rule.steps}"
+    what = step_name(rule.steps)
     phase = state.phase
     result = step_input.alone()
     asks_to_stop = step_input.stop

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from arignote.base.step_numbers import step_name
 from arignote.rules.base import Rule, StepInput, StepResult
 from arignote.rules.trickle.state import State
 
@@ -19,7 +20,7 @@ def synchronize(rule: Rule, step_input: StepInput) -> StepResult:
     """
     if rule._slots is not None:
         return step_input.alone()
-    result = rule._send_signals(step_input).wait(f"step {rule.steps}")
+    result = rule._send_signals(step_input).wait(step_name(rule.steps))
     rule.recorder.end("sync")
     return result
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
+from arignote.base import failure
 from arignote.base.accelerator import Mark, Reading, free_cached_memory, is_gpu
 from arignote.base.log import session_logger
 from arignote.rules import replaced
@@ -82,8 +83,10 @@ class Weights:
         """Counts steps while the state waits in host memory for peak GPU usage to be known."""
         if transport.senders > 1:
             tensors = replica._tensors()
-            if state == "auto" and placement.starts_on_host(tensors, *self._counts):
-                state, self._steps_on_trial = "host", 0
+            if state == "auto":
+                state = self._first_place(tensors)
+            if any(is_gpu(tensor.device) for tensor in tensors):
+                failure.has_state_on_gpu = state != "host"
             self._vectors = list(self._build_vectors(tensors, is_on_host=state == "host"))
         self._passes = [FastestPass(vector) for vector in self._vectors]
         self._layouts: Layouts | None = None
@@ -94,6 +97,18 @@ class Weights:
         self._devices = {vector.device for vector in self._vectors} - {transport.buffer.device}
         if self._on_gpus:
             transport.use_gpu(self._on_gpus[0].device)
+
+    def _first_place(self, tensors: Sequence[torch.Tensor]) -> str:
+        """Return where the state starts if the user has not chosen a place."""
+        if lack := placement.lack_for_cpu_weights(tensors, *self._counts):
+            session_logger.warning(
+                f"{lack}. The operating system may kill this worker if the memory runs out. Free "
+                "some memory on this host, or use a rule that needs less, such as qsgd."
+            )
+        if not placement.starts_on_host(tensors, *self._counts):
+            return "gpu"
+        self._steps_on_trial = 0
+        return "host"
 
     def _build_vectors(self, tensors: Sequence[torch.Tensor], is_on_host: bool) -> Iterator[Vector]:
         for number, members in enumerate(self._members):
@@ -140,6 +155,7 @@ class Weights:
         try:
             for vector in self._on_gpus:
                 vector.move_to_device()
+                failure.has_state_on_gpu = True
         except torch.OutOfMemoryError:
             lack = "trickle could not allocate enough GPU memory"
         self._passes = [FastestPass(vector) for vector in self._vectors]

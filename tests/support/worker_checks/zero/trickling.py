@@ -249,6 +249,12 @@ def is_warned():
     return {}
 
 
+def lacks_host_memory():
+    with patch.object(limits, "free_memory_bytes", lambda: 0 if own_half() else 1 << 40):
+        train(build(2, offload=True), 3)
+    return {}
+
+
 def is_refused():
     import pytest  # The environments of third-party programs do not have it.
 
@@ -331,6 +337,45 @@ def stays(habit="", stage=2, **options):
     return {}
 
 
+def with_frozen_layer():
+    torch.manual_seed(0)
+    (net := network())[0].requires_grad_(False)
+    config = loops.config_for(3) | {"gradient_accumulation_steps": 1}
+    built.add(engine := loops.engine_for(net, config, adam=True))
+    return engine
+
+
+def averages(how, place="model", after=0):
+    """Keep a moving average of a bias in a frozen ZeRO-3 parameter, from step `after` on."""
+    engine = holder = with_frozen_layer()
+    if place == "engine":
+        holder = deepspeed.initialize(model=network(), config=loops.config_for(3))[0]
+    average, weight = holder.module[0].bias, engine.module[2].bias
+    for step in range(40):
+        train(engine, 1)
+        if step < after:
+            continue
+        if how == "partition":
+            average.ds_tensor.lerp_(weight.ds_tensor[: len(average.ds_tensor)], 0.1)
+            continue
+        with GatheredParameters([average, weight], modifier_rank=0):
+            if how == "gathered" and dist.get_rank() == 0:
+                average.data.lerp_(weight.data[: len(average)], 0.1)
+    assert count_models(engine) == (2 if after or how == "reads" else 1)
+    return {}
+
+
+def disagrees(step, action="save", stage=2, **options):
+    """After `step`, only the second host saves, as if its validation loss were lower."""
+    engine = train(build(stage, **options), step)
+    if own_half() and action == "gather":
+        with GatheredParameters(engine.module.parameters(), modifier_rank=0):
+            pass
+    elif own_half():
+        engine.save_checkpoint("best")
+    train(engine, 20)
+
+
 def run_case(case, **options):
     """DeepSpeed's hooks keep an engine alive until it is destroyed."""
     found = case(**options)
@@ -340,6 +385,7 @@ def run_case(case, **options):
     return found
 
 
-if os.environ["ARIGNOTE_RULE"] == "auto":
-    pretend_slow_network()
-loops.main({name: partial(run_case, case) for name, case in globals().items()})
+if __name__ == "__main__":
+    if os.environ["ARIGNOTE_RULE"].startswith("auto"):
+        pretend_slow_network()
+    loops.main({name: partial(run_case, case) for name, case in globals().items()})
