@@ -19,11 +19,13 @@ from zero import SHORT, STEPS, Place, per_step, side
 RESULTS = Path(__file__).parents[1] / "docs/benchmarks/zero-slow-link.jsonl"
 RATIO = 10
 """The time to send the fp32 gradients, divided by the time that one of two hosts computes."""
+AUTO = "auto:allow=trickle"
+"""Plain `auto` would keep the benchmark's custom training loop on `qsgd`."""
 SETUPS = {
     "alone": "one idle machine",
     "limit": "no-communication baseline",
     "qsgd": "`qsgd:bits=4`",
-    "auto": "`auto`",
+    "auto": f"`{AUTO}`",
 }
 
 
@@ -45,7 +47,7 @@ def measure(text: str, rounds: int, results: Path) -> None:
         alone = side(text, results, Place("doubled", turn, "alone"), SHORT if turn else STEPS)
         mbit = mbit or round(8 * alone["trained_bytes"] / (RATIO * per_step(alone) / 2) / 1e6)
         side(text, results, Place("full", turn, "limit"), SHORT, apart=True)
-        side(text, results, Place("full", turn, "auto"), STEPS, mbit, 0, rule="auto")
+        side(text, results, Place("full", turn, "auto"), STEPS, mbit, 0, rule=AUTO)
         side(text, results, Place("full", turn, "qsgd"), SHORT, mbit, 0, rule="qsgd:bits=4")
 
 
