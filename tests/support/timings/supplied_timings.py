@@ -103,6 +103,12 @@ def _passes_of_qsgd(module):
     _replace_result(module.Timer, "agree", timing)
 
 
+def _broadcast_of_buffers(module):
+    broadcast = module.BufferBroadcast
+    _replace_result(broadcast, "_send_seconds", lambda *given: transfer_seconds(given[-1]))
+    _replace_result(broadcast, "_check_seconds", lambda *_: _ROUND_TRIP_SECONDS)
+
+
 def _steps_for_the_gain(module):
     def report(measured, _, steps, source):
         if measured is None or measured is module._NO_STEPS:
@@ -188,6 +194,7 @@ SUPPLIERS = {
     "arignote.tools.doctor.speed_trial": _training_of_the_doctor,
     "arignote.tools.doctor.speed_report": _time_limit_of_the_doctor,
     "arignote.drop_in.qsgd.timer": _passes_of_qsgd,
+    "arignote.drop_in.ddp.buffer_broadcast": _broadcast_of_buffers,
     "arignote.drop_in.speedup.step_timer": _steps_for_the_gain,
     "arignote.rules.trickle.amount": _link_of_trickle,
     "arignote.rules.trickle.choice": _steps_of_trickle,
