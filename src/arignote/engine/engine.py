@@ -19,6 +19,7 @@ import torch
 from arignote.base.accelerator import DeviceClock, is_gpu
 from arignote.base.checksums import checksum_of
 from arignote.base.log import session_logger
+from arignote.base.step_numbers import step_name
 from arignote.comm.process_groups import ProcessGroups
 from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.rule_spec import RuleSpec
@@ -183,7 +184,7 @@ class Engine:
         self, buffers: dict[str, torch.Tensor], weight: float | None, *, agreed: bool
     ) -> None:
         """Average `buffers` across workers in place. See `BufferMean.average`."""
-        what = f"the buffers of step {self.rule.steps + 1}"
+        what = f"the buffers of {step_name(self.rule.steps + 1)}"
         self.buffer_mean.average(buffers, what, weight=weight, agreed=agreed)
         self.rule.recorder.end("comm")
 

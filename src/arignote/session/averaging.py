@@ -16,6 +16,7 @@ from arignote.base.accelerator import Reading
 from arignote.base.checksums import checksum_of
 from arignote.base.errors import UserError
 from arignote.base.log import session_logger
+from arignote.base.step_numbers import step_name
 from arignote.engine.engine import Engine
 from arignote.exchange.buffer_mean import all_equal
 from arignote.replica.gradients.weighted import padding_warning
@@ -189,10 +190,10 @@ class Averaging:
         own = self.describe_late(self._replica.trained).checksum
         if len(set(self.comm.allgather_object(own, "the gradients of an update"))) > 1:
             raise UserError(
-                f"in step {self._rule.steps + 1}, the loss on some workers did not depend on the "
-                "parameters, so those workers joined the gradient averaging late. By then, the "
-                "other workers had modified the averaged gradients, for example by clipping them. "
-                "Use `0 * model(inputs).sum()` instead of a constant loss."
+                f"in {step_name(self._rule.steps + 1)}, the loss on some workers did not depend "
+                "on the parameters, so those workers joined the gradient averaging late. By then, "
+                "the other workers had modified the averaged gradients, for example by clipping "
+                "them. Use `0 * model(inputs).sum()` instead of a constant loss."
             )
 
     def _warn_of_same_batches(self, result: StepResult) -> None:

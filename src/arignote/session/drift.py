@@ -19,6 +19,7 @@ import torch
 
 from arignote.base.accelerator import Reading
 from arignote.base.errors import UserError
+from arignote.base.step_numbers import step_name
 from arignote.comm.base import Communicator
 from arignote.exchange.buffer_mean import all_equal
 from arignote.replica.probe import Probe, flat_view
@@ -180,9 +181,10 @@ class DriftCheck:
                 if first[:3] != other[:3] or not _is_close(first[3], other[3]):
                     number, place, key, value = first
                     raise UserError(
-                        f"the workers have been out of sync since about step {self._step}: {key} "
-                        f"in parameter group {place} of {type(self._optimizers[number]).__name__} "
-                        f"is {value:g} on worker {comm.peers[0].rank}, but {other[3]:g} on worker "
+                        f"the workers have been out of sync since about {step_name(self._step)}: "
+                        f"{key} in parameter group {place} of "
+                        f"{type(self._optimizers[number]).__name__} is {value:g} on worker "
+                        f"{comm.peers[0].rank}, but {other[3]:g} on worker "
                         f"{comm.peers[rank].rank}. Step every scheduler on all workers. If you "
                         f"use ReduceLROnPlateau, pass it {self._mean} instead of the local "
                         f"loss.{self._off}"
@@ -214,16 +216,16 @@ class DriftCheck:
                     unseen_steps = 1 if parameter.numel() <= _WINDOW else cycle
                     if self._updates > _TURNS:
                         unseen_steps *= _PERIOD
-                    since = self._step + 1 - unseen_steps
+                    since = step_name(max(self._step + 1 - unseen_steps, 1))
                     raise UserError(
-                        f"the workers have been out of sync since about step {max(since, 1)}: "
+                        f"the workers have been out of sync since about {since}: "
                         f"{name} differs between worker {comm.peers[0].rank} and worker "
                         f"{comm.peers[rank].rank}. {cause}.{self._off}"
                     )
 
 
 def _describe_position(rank: int, step: int, batch: int) -> str:
-    text = f"worker {rank} is at step {step + 1}"
+    text = f"worker {rank} is at {step_name(step + 1)}"
     if batch:
         text += f" with batch {batch} of its epoch"
     return text

@@ -301,6 +301,11 @@ def process(rendezvous: Rendezvous | None = None) -> Process:
     return _process
 
 
+def has_rules_without_session() -> bool:
+    """Return whether `trickle` is running on a DeepSpeed engine. This never joins the run."""
+    return _process is not None and bool(_process.rules_without_session)
+
+
 def identity() -> children.Identity:
     """Return this worker's rank, world size and local rank, without joining the run if possible."""
     if _process is not None:

@@ -134,18 +134,19 @@ def test_a_moving_average_that_starts_after_the_switch_gets_one_warning(cli):
 @pytest.mark.parametrize(
     ("hosts", "step", "options"),
     [
-        ("ab", 20, ""),
-        ("ab", 20, ",dtype=fp16"),
-        ("aabb", 15, ""),
-        ("ab", 20, ",stage=3,action=gather"),
+        pytest.param("ab", 20, "action=save", id="save"),
+        pytest.param("ab", 20, "dtype=fp16", id="save before an overflow check"),
+        pytest.param("aabb", 15, "action=save", id="save before a drift check"),
+        pytest.param("ab", 20, "dtype=fp16,action=stop", id="stop before an overflow check"),
+        pytest.param("ab", 20, "stage=3,action=gather", id="gather"),
+        pytest.param("ab", 20, "action=load", id="load"),
     ],
-    ids=["in the exchange", "in the overflow check", "in the drift check", "while gathering"],
 )
-def test_a_save_by_one_host_after_the_switch_ends_with_both_remedies(cli, hosts, step, options):
-    _, said = run_cases(cli, hosts, ALLOWED, [f"disagrees,step={step}{options}"], code=1)
+def test_hosts_that_disagree_after_the_switch_end_with_both_remedies(cli, hosts, step, options):
+    _, said = run_cases(cli, hosts, ALLOWED, [f"disagrees,step={step},{options}"], code=1)
     (error, *_) = re.findall("arignote: error: (.* is at .*)", said)
-    assert f"after {step} backward passes, but" in error and "save a checkpoint" in error
-    if "fp16" in options or step == 15:
-        assert f"is waiting at step {step + 1} after {step + 1} backward passes" in error
+    assert re.search(rf"after {step} backward passes, but .* at step (\d+) after \1 back", error)
+    assert ("save a checkpoint" in error) == ("stop" not in options)
     assert "same number of batches" in error and "validation losses differ" in error
     assert "all-reduce the value first, or use ARIGNOTE_RULE=qsgd" in error
+    assert "after 4 backward passes" not in said, "these were counted only up to the switch"

@@ -159,11 +159,19 @@ def test_a_cgroup_limits_the_host_memory(free, tmp_path, own, folder, limit, usa
         "the GPU has no room for trickle's state, and trickle needs about 10,000 MB of extra host "
         "memory, but only 9,000 MB is free during training"
     )
+    free.peak = free.now
     assert not placement.starts_on_host(billion(), 2, 1)
 
 
+def test_a_restarted_rule_keeps_its_state_off_a_gpu_that_is_known_to_be_full(free):
+    free.peak, free.now, free.host = 7 * GB - 1, 20 * GB, 6 * GB
+    assert placement.starts_on_host(billion(), 2, 1)
+    free.host -= 1
+    assert not placement.starts_on_host(billion(), 2, 1), "the kernel would kill the worker"
+
+
 def test_an_explicit_rule_counts_the_local_workers_outside_its_communicator(free, monkeypatch):
-    free.now, free.host = 20 * GB, 19 * GB
+    free.peak, free.now, free.host = 20 * GB, 20 * GB, 19 * GB
     assert placement.starts_on_host(billion(), 2, 1)
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
     assert not placement.starts_on_host(billion(), 2, 1)

@@ -145,6 +145,14 @@ def _another_speaks(rank: int, positions: Mapping[int, Position]) -> bool:
     )
 
 
+def _uses_qsgd() -> bool:
+    """Return whether mismatched calls are reported here rather than by `desync.py`."""
+    from arignote.session.process import has_rules_without_session
+
+    # A DeepSpeed engine switches to trickle on its own, which leaves the process's rule unchanged.
+    return rule_names.is_qsgd(rule_names.running_rule()) and not has_rules_without_session()
+
+
 class StallWatch:
     """Counts this worker's collective calls, and runs a watchdog thread that reports stalls.
 
@@ -248,7 +256,7 @@ class StallWatch:
         from arignote.base import failure
 
         is_lost = isinstance(error, LostWorkerError) or failure.has_lost_peer(str(error))
-        if not rule_names.is_qsgd(rule_names.running_rule()):
+        if not _uses_qsgd():
             return
         deadline = time.monotonic() + _NOTE_SECONDS * is_lost
         while True:
@@ -319,7 +327,7 @@ class StallWatch:
             self._mention_wait(positions, waited)
 
     def _parted(self, positions: Mapping[int, Position]) -> str:
-        if not rule_names.is_qsgd(rule_names.running_rule()):
+        if not _uses_qsgd():
             return ""
         return describe_mismatch(self._workers.rank, positions, self._own_calls(), self._names)
 

@@ -98,7 +98,7 @@ class Mean:
     def before_load(self) -> None:
         """Stop `trickle` until the next step, so it does not treat loaded weights as an update."""
         if self._trickling is not None and not self._trickling.is_closed:
-            self._trickling.close()
+            self._trickling.close_for_load()
 
     def after_backward(self) -> None:
         """Record that the partitions have new gradients, which have not been averaged yet."""

@@ -16,7 +16,7 @@ import torch
 
 from arignote.base.log import logger
 from arignote.base.outage import timeout_for_outage
-from arignote.base.step_numbers import step_name
+from arignote.base.step_numbers import continue_after, pass_count, step_name, step_number
 from arignote.comm.gloo import GlooCommunicator
 from arignote.comm.link_rate import find_link_rate
 from arignote.comm.process_groups import ProcessGroups
@@ -143,6 +143,14 @@ class Trickling:
     def leave_alone(self) -> None:
         """Deliver the messages that the peers still need, before this process exits."""
         self.rule.deliver()
+
+    def close_for_load(self) -> None:
+        """End the rule before the script loads a checkpoint. All ranks must call this."""
+        # If only some hosts are loading, the others must learn that this worker waits for them.
+        self._progress.before_collective(str(collectives.place_of("load_checkpoint")))
+        self.close()
+        # The next step starts a new rule, which counts from zero again.
+        continue_after(step_number(self.rule.steps), pass_count(self.rule.steps))
 
     def close(self) -> None:
         """End the rule and free its state. All ranks must call this."""

@@ -119,10 +119,15 @@ def choose(
 def starts_on_host(weights: Sequence[Tensor], hosts: int, workers_on_host: int) -> bool:
     """Return whether to keep the state in host memory until peak GPU memory usage is known."""
     sizes = sizes_of(weights, hosts)
-    gpus = filter(accelerator.is_gpu, sizes)
-    if all(sizes[one].state <= _NEGLIGIBLE * accelerator.spare_bytes(one)[1] for one in gpus):
+    spare = {one: accelerator.spare_bytes(one) for one in filter(accelerator.is_gpu, sizes)}
+    if all(sizes[one].state <= _NEGLIGIBLE * now for one, (_, now) in spare.items()):
         return False
-    return not _lack_on_host(sizes, workers_on_host)
+    if all(sizes[one].state + sizes[one].messages <= peak for one, (peak, _) in spare.items()):
+        return not _lack_on_host(sizes, workers_on_host)
+    # The GPU is known to be too small, as when the rule restarts after a checkpoint was loaded. Do
+    # without the host's reserve then, as long as the state itself fits.
+    state = sum(own.state for own in sizes.values())
+    return state * _local_workers(workers_on_host) <= limits.free_memory_bytes()
 
 
 def why_stay_on_host(weights: Sequence[Tensor], hosts: int, workers_on_host: int) -> str:
@@ -149,11 +154,14 @@ def lack_for_cpu_weights(weights: Sequence[Tensor], hosts: int, workers_on_host:
     return _lack_on_host(sizes_of(on_cpu, hosts), workers_on_host)
 
 
-def _lack_on_host(sizes: dict[torch.device, Sizes], workers: int, allocated: int = 0) -> str:
+def _local_workers(in_communicator: int) -> int:
     # Under FSDP and DeepSpeed, the rule's communicator has only one worker from each host.
-    workers = max(workers, int(os.environ.get("LOCAL_WORLD_SIZE") or 1))
+    return max(in_communicator, int(os.environ.get("LOCAL_WORLD_SIZE") or 1))
+
+
+def _lack_on_host(sizes: dict[torch.device, Sizes], workers: int, allocated: int = 0) -> str:
     needed = _host_bytes(sizes, is_on_host=True, saved=checkpoint_copies) - allocated
-    return _lack(needed * workers, limits.free_memory_bytes(), "extra host memory")
+    return _lack(needed * _local_workers(workers), limits.free_memory_bytes(), "extra host memory")
 
 
 def _host_bytes(

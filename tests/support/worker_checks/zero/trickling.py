@@ -6,6 +6,7 @@ Each host sees only some of the input features, so it can only learn the others 
 import gc
 import os
 import sys
+import time
 import weakref
 from contextlib import nullcontext
 from functools import partial
@@ -24,6 +25,7 @@ from torch.nn.parallel import DistributedDataParallel
 from arignote.base import limits
 from arignote.base.errors import UserError
 from arignote.drop_in.auto import trial
+from arignote.drop_in.checks.stalls import SPEAK_SECONDS
 from arignote.drop_in.qsgd.step import MeasuredLink, Timing
 from arignote.drop_in.qsgd.timer import Timer
 from arignote.drop_in.zero import hosts
@@ -366,9 +368,19 @@ def averages(how, place="model", after=0):
 
 
 def disagrees(step, action="save", stage=2, **options):
-    """After `step`, only the second host saves, as if its validation loss were lower."""
-    engine = train(build(stage, **options), step)
-    if own_half() and action == "gather":
+    """After `step`, only the second host takes `action`, as if its validation loss were lower."""
+    engine = train(build(stage, **options), 10)
+    if action == "load":
+        engine.save_checkpoint("earlier")
+        engine.load_checkpoint("earlier")
+    train(engine, step - 10)
+    if own_half() and action == "load":
+        engine.load_checkpoint("earlier")
+    elif own_half() and action == "stop":
+        dist.destroy_process_group()
+        time.sleep(2 * SPEAK_SECONDS / 3)  # The other host's watchdog finds this worker.
+        sys.exit(0)
+    elif own_half() and action == "gather":
         with GatheredParameters(engine.module.parameters(), modifier_rank=0):
             pass
     elif own_half():
