@@ -6,6 +6,7 @@
 - the optimizers are of known classes, hold only the model's parameters, and are called directly,
 - only the optimizer updates change the weights (no step hook or closure does), and
 - the script's collectives are small, send no weights or gradients, and run outside the update.
+  A copy of the whole model counts as weights once training has begun.
 
 An *obstacle* is a string that explains which condition a script violates. It is shown to the user
 as the reason for staying on `qsgd`. `step_hooks.py` reports the steps to `Watch`.
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import math
 import threading
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import median_low
 from traceback import walk_stack
@@ -27,7 +29,7 @@ from torch.optim import Optimizer
 
 from arignote.base import internals
 from arignote.base.internals.ddp import ISEND, Collective
-from arignote.drop_in.checks.payloads import dense_values, payload_of
+from arignote.drop_in.checks.payloads import Payload, dense_values, payload_of
 from arignote.drop_in.tracking import collectives, optimizers
 from arignote.drop_in.unsupported import is_sharded
 from arignote.replica.probe import sample
@@ -65,6 +67,10 @@ class Watch:
         for parameter in parameters:
             if size := dense_values(parameter).numel():
                 self._by_size.setdefault(size, []).append(parameter)
+        self._shapes = Counter(parameter.shape for parameter in parameters if parameter.numel())
+        self._elements = sum(parameter.numel() for parameter in parameters)
+        self._sent_shapes: Counter[torch.Size] = Counter()
+        """The shapes of the tensors that the script has sent to others since the last pass."""
         # Check the types first, because a subclass may lack the operations that take a sample.
         is_ordinary = all(map(_is_ordinary, parameters))
         self._obstacle = (
@@ -105,6 +111,7 @@ class Watch:
             self._bytes.append(0)
         self._calls = 0
         self._stepped.clear()
+        self._sent_shapes.clear()
 
     def before_step(self, optimizer: Optimizer, *, has_closure: bool) -> None:
         """Record the start of an optimizer step, even if the optimizer belongs to another model."""
@@ -153,11 +160,33 @@ class Watch:
             if any(map(self._is_weight_or_gradient, (*payload.given, *payload.written))):
                 place = collectives.place_of(collective.name)
                 self._obstacle = f"the script sends weights or gradients itself, with {place}"
+            elif self._completes_copy(payload):
+                place = collectives.place_of(collective.name)
+                self._obstacle = (
+                    f"the script sends a copy of the whole model with {place}, and may check that "
+                    "all workers have identical weights"
+                )
+
+    def _completes_copy(self, payload: Payload) -> bool:
+        """Record a payload, and return whether the script has now sent a copy of every parameter.
+
+        Scripts broadcast or gather such a copy, whole or tensor by tensor, to assert that the
+        workers agree. Only shapes are compared, because the copy may be an EMA with other values.
+        """
+        # Before the first step, a broadcast only gives all workers the same initial values.
+        if payload.is_sum or not (self.steps or self._calls):
+            return False
+        tensors = payload.given or payload.written
+        self._sent_shapes.update(tensor.shape for tensor in tensors)
+        is_flat_copy = any(tensor.shape == (self._elements,) for tensor in tensors)
+        # A few metrics could have the same shapes as the parameters of a tiny model.
+        is_large = self._bytes[-1] > _SMALL_BYTES
+        return is_large and (is_flat_copy or self._sent_shapes >= self._shapes)
 
     def _is_weight_or_gradient(self, tensor: Tensor) -> bool:
         """Return whether `tensor` is a whole parameter or gradient of the model.
 
-        We do not look for parts or copies, because that would slow the timed steps down.
+        We do not compare values, because that would slow the timed steps down.
         """
         alike = self._by_size.get(tensor.numel(), ())
         own = (
