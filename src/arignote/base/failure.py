@@ -43,7 +43,10 @@ _LOST_PEER = re.compile(
     r"Connection (closed|reset)|remote process exited|DistNetworkError|aborted after a previous"
 )
 _TRANSPORT = re.compile(r"gloo|NCCL|torch\.distributed\.Dist")
-_WORKERS_DISAGREE = re.compile("same number of batches|call the same collectives|the same calls")
+_WORKERS_DISAGREE = re.compile(
+    r"(?:^|(?<=\. ))[^.]*(?:same number of batches|call the same collectives|the same calls)"
+)
+"""Matches from the start of the sentence with the usual advice for workers that are out of sync."""
 _DROPS_SHARES = re.compile("(leave out|without|not use) (the |--)shares", re.IGNORECASE)
 _NO_MEMORY = re.compile("MemoryError|out of memory|allocate memory|ALLOC_FAILED")
 _NO_GPU_MEMORY = re.compile("out of memory|ALLOC_FAILED")
@@ -106,14 +109,15 @@ def with_advice(line: str) -> str:
     """Append the advice on staying with `qsgd` to a warning or error, if it is relevant."""
     if not advice or rule_names.QSGD in line:
         return line
-    if not _WORKERS_DISAGREE.search(line):
+    if not (usual := _WORKERS_DISAGREE.search(line)):
         return _followed_by(line, advice)
     return sentences(
-        line,
-        "The cause may also be that the auto rule switched to trickle during this run. Under "
+        line[: usual.start()].rstrip(),
+        "A possible cause is that the auto rule switched to trickle during this run. Under "
         "trickle, the workers' weights differ, so their validation losses differ too. If the "
         "script makes a decision from such a value, all-reduce the value first, or use "
         f"{rule_option(rule_names.QSGD)} to keep the weights identical.",
+        f"Otherwise, {usual[0][0].lower()}{line[usual.start() + 1 :]}",
     )
 
 

@@ -142,8 +142,9 @@ def update_is_too_slow(update_seconds: float, wait_seconds: float) -> str:
     if math.isinf(update_seconds):
         return "a test of its update pass ran out of memory"
     return (
-        f"its update pass would take about {1e3 * update_seconds:,.0f} ms per step, which is too "
-        f"long to gain from saving the {1e3 * wait_seconds:,.0f} ms spent waiting for the network"
+        f"its update pass would take about {1e3 * update_seconds:,.0f} ms per step, which leaves "
+        f"too little gain from saving the {1e3 * wait_seconds:,.0f} ms spent waiting for the "
+        "network"
     )
 
 

@@ -103,7 +103,9 @@ class Registry:
         """
         if name not in self._entries:
             known = [*self._entries, *self._aliases, *self._elsewhere]
-            raise UserError(self._elsewhere.get(name) or unknown(self.kind, name, known))
+            has_comma_for_colon = self.kind == "rule" and name.partition(",")[0] in known
+            meant = name.replace(",", ":", 1) if has_comma_for_colon else ""
+            raise UserError(self._elsewhere.get(name) or unknown(self.kind, name, known, meant))
         return self._entries[name]
 
     def find(self, name: str) -> ClassSource:

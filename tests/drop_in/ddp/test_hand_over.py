@@ -206,7 +206,7 @@ def test_workers_that_disagree_after_the_switch_get_an_error_with_both_remedies(
         assert re.search(
             r"error: worker 1 is at barrier \S+ after 12 backward passes, but worker 0 is waiting "
             r"at step (1[3-9]) after \1 backward passes.* or has decided on its own to save .* "
-            "same number of batches.* all-reduce the value first, or use ARIGNOTE_RULE=qsgd",
+            "all-reduce the value first, or use ARIGNOTE_RULE=qsgd.* same number of batches",
             one.said,
         ), f"{name}: {one}"
 
@@ -382,6 +382,7 @@ def test_the_trainer_counts_its_tokens_alone_from_the_right_step_on(cli):
         ("run -n 2 --rule auto --shares 1,2,3 train.py", "does not match the number of workers"),
         ("run -n 2 --rule auto:bits=4 train.py", "only option of the auto rule is allow=trickle"),
         ("run -n 2 --rule auto:allow=qsgd train.py", "but got .auto:allow=qsgd"),
+        ("run -n 2 --rule auto,allow=trickle train.py", "did you mean .auto:allow=trickle"),
     ],
 )
 def test_the_launcher_refuses_before_it_starts_workers(cli, arguments, words):

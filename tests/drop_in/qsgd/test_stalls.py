@@ -180,7 +180,9 @@ def test_mismatched_workers_are_blamed_on_trickle_only_after_a_switch(monkeypatc
     monkeypatch.setattr(failure, "advice", "")
     assert failure.with_advice(advice) == advice
     monkeypatch.setattr(failure, "advice", "--rule qsgd avoids it")
-    assert failure.with_advice(advice).startswith(f"{advice} The cause may also be")
+    message = failure.with_advice(f"worker 1 is at barrier (train.py:7). {advice}")
+    assert message.startswith("worker 1 is at barrier (train.py:7). A possible cause is")
+    assert message.endswith(f"identical. Otherwise, {advice[0].lower()}{advice[1:]}")
     assert "qsgd" in failure.with_advice("the learning rates differ")
 
 

@@ -146,6 +146,7 @@ def test_hosts_that_disagree_after_the_switch_end_with_both_remedies(cli, hosts,
     _, said = run_cases(cli, hosts, ALLOWED, [f"disagrees,step={step},{options}"], code=1)
     (error, *_) = re.findall("arignote: error: (.* is at .*)", said)
     assert re.search(rf"after {step} backward passes, but .* at step (\d+) after \1 back", error)
+    assert "deepspeed/" not in error, "the error should point to the script's line"
     assert ("save a checkpoint" in error) == ("stop" not in options)
     assert "same number of batches" in error and "validation losses differ" in error
     assert "all-reduce the value first, or use ARIGNOTE_RULE=qsgd" in error

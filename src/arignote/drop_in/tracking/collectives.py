@@ -42,6 +42,7 @@ _WRAPPERS = (
     "torch.",
     "arignote.",
     "contextlib",
+    "deepspeed.",
     *accelerate.WRAPPERS_OF_COLLECTIVES,
     *lightning.WRAPPERS_OF_COLLECTIVES,
 )
