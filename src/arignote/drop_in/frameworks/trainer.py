@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Callable, Iterable
 from traceback import walk_stack
@@ -22,9 +23,14 @@ def count_tokens_alone() -> None:
     Counting the tokens of all workers would make the workers wait for each other in every step.
     """
     for trainer in _calling_trainers():
-        if trainer.args.average_tokens_across_devices:
+        if _counts_together(trainer):
             _counting_alone.append(trainer.args)
-        trainer.args.average_tokens_across_devices = False
+            trainer.args.average_tokens_across_devices = False
+
+
+def _counts_together(trainer: Any) -> bool:
+    # Older versions of Transformers have no such setting, and never count across workers.
+    return bool(getattr(trainer.args, "average_tokens_across_devices", False))
 
 
 def count_tokens_together(wrapped: nn.Module) -> None:
@@ -67,14 +73,18 @@ class _WeightedStep:
     def __init__(self, trainer: Any, share_of: Callable[[Any], float]) -> None:
         self._trainer = trainer
         self._original = trainer.training_step
+        self._has_count = len(inspect.signature(self._original).parameters) > 2
         self._share_of = share_of
         self._log = _WeightedLog(trainer)
 
     def __call__(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
         share = self._share_of(inputs)
-        if num_items_in_batch is not None and self._trainer.args.average_tokens_across_devices:
+        if num_items_in_batch is not None and _counts_together(self._trainer):
             num_items_in_batch = num_items_in_batch * share
-        loss = self._original(model, inputs, num_items_in_batch)
+        # Older versions of Transformers accept no token count.
+        is_accepted = num_items_in_batch is not None or self._has_count
+        count = [num_items_in_batch] if is_accepted else []
+        loss = self._original(model, inputs, *count)
         self._log.add(loss, share)
         return loss
 
