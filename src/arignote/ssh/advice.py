@@ -52,7 +52,9 @@ class Advice:
         with suppress(ArignoteError):
             mirrors = self._hosts.by_name[host].agent.mirrors
             lazy = mirrors.placeholders() if host in self._hosts.remote else []
-            if paths := [path for path in lazy if Path(path).name in error]:
+            # A verbose log may mention another file of the same name, such as the pretrained model.
+            end = _end_of(error)
+            if paths := [path for path in lazy if path in error or Path(path).name in end]:
                 lines.append(
                     f"{host} had not fetched {shorten(paths)} yet. Files are only fetched when "
                     "Python code accesses them. If compiled code could not find one of these "
@@ -97,7 +99,7 @@ class Advice:
         sources = self._to_copy_for(module) if module else []
         lack = self._lack(host, error, models, variables, sources)
         if lack is None:
-            lines.append(about_packages)
+            lines.append(about_packages or self._about_original_path(host, error))
         elif module and sources and not models:
             lines.append(self._about_outside(module, lack))
         elif models:
@@ -212,6 +214,19 @@ class Advice:
                     if not agent.has_files([*filter(None, agent.real_paths([str(path)]))]):
                         yield path
 
+    def _about_original_path(self, host: str, error: str) -> str:
+        """Return a hint if the error names a copied file by a path that `host` does not have."""
+        for text in re.findall(r"(?<![\w/])/[^\s'\":,]*\w", _without_frames(_end_of(error))):
+            if os.path.isfile(text) and self._folders.host_paths.in_mirror(host, Path(text)):  # noqa: PTH113
+                with suppress(ArignoteError):
+                    if not any(self._hosts.by_name[host].agent.outside.real_paths([text])):
+                        return (
+                            f"{host} has a copy of {text}, but at a different path, and most "
+                            "native libraries are not redirected to it. Pass the file's directory "
+                            "as an argument, or open the file in Python and pass the file object."
+                        )
+        return ""
+
     def _about_uncopied(self, host: str, error: str) -> str:
         """Return a hint if the error is about something that is never copied, such as `.git`."""
         folders = self._folders
@@ -232,7 +247,11 @@ def _end_of(error: str) -> str:
 def _mentions(error: str, path: str) -> bool:
     """Return whether the error's last lines mention `path`, ignoring the traceback's frames."""
     tail = re.escape(re.sub(r"^(~/|\.{0,2}/)+", "", path))
-    return bool(re.search(rf"/{tail}(?![\w-])", re.sub(r'File ".*", line', "", _end_of(error))))
+    return bool(re.search(rf"/{tail}(?![\w-])", _without_frames(_end_of(error))))
+
+
+def _without_frames(error: str) -> str:
+    return re.sub(r'File ".*", line', "", error)
 
 
 def _with_amount(name: str, amount: Amount) -> str:

@@ -67,6 +67,7 @@ PLACES = {
 """Maps an owner in the patch registry, or one of its attributes, to its import paths."""
 ELSEWHERE = {"BaseTrainer", "Model", "ultralytics", "TrlParser"}
 """Only the environments of `make test-programs` have these owners."""
+ELSEWHERE |= {"cv2", "File", "SoundFile", "torchaudio", "pyarrow", "ParquetFile", "*Batch*Reader"}
 # Torch 2.13 has no such wait yet.
 ABSENT = set() if hasattr(FSDPModule, "finalize_backward") else {"wait_for_gradient_reduction"}
 

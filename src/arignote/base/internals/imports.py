@@ -70,7 +70,8 @@ class _AfterImport:
         later = sys.meta_path[sys.meta_path.index(self) + 1 :]
         specs = (one.find_spec(name, path, target) for one in later if hasattr(one, "find_spec"))
         spec: Any = next(filter(None, specs), None)
-        if spec is not None:
+        # A plain directory of the same name has no loader.
+        if spec is not None and spec.loader is not None:
             spec.loader.exec_module = functools.partial(self._execute, spec.loader.exec_module)
         return spec
 

@@ -18,7 +18,7 @@ from functools import cache, partial
 from typing import Any
 
 from arignote.base.internals import registry
-from arignote.ssh.worker import imports, removals, sentinels, subprocesses
+from arignote.ssh.worker import imports, native_readers, removals, sentinels, subprocesses
 from arignote.ssh.worker.listings import Listings
 from arignote.ssh.worker.locks import shared_flock
 from arignote.ssh.worker.paths import Paths, paths
@@ -68,6 +68,7 @@ def install() -> None:
     subprocesses.install()
     replace(io, "open_code", partial(_located, paths()))
     imports.install(paths())
+    native_readers.install()
 
 
 def _open(paths: Paths, original: Function) -> Function:

@@ -10,10 +10,13 @@ import os
 import posix
 import sys
 from contextlib import suppress
-from importlib.machinery import SourceFileLoader
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.util import spec_from_file_location
 from typing import Any
 
 from arignote.base.internals import registry
+from arignote.base.internals.imports import namespace_spec
+from arignote.ssh.worker.outside import Outside
 from arignote.ssh.worker.paths import Paths
 
 
@@ -43,3 +46,27 @@ def install(paths: Paths) -> None:
     for path in [path for path in sys.path_importer_cache if located(path) is not path]:
         del sys.path_importer_cache[path]
     registry.replace(SourceFileLoader, "__init__", initialize_located)
+    if paths.outside.folders:
+        sys.meta_path.append(_CopiedModules(paths.outside))
+
+
+class _CopiedModules:
+    """The last import finder, for a module that was copied without its directory on `sys.path`.
+
+    For example, a recipe may have a symlink to the package `../../tools`, and `../..` in
+    `PYTHONPATH`. The remote host then has a copy of `tools`, but not in that directory.
+    """
+
+    def __init__(self, outside: Outside) -> None:
+        self._outside = outside
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        folders = []
+        for entry in (one for one in (sys.path if path is None else ()) if isinstance(one, str)):
+            for ending in ("/__init__.py", ".py", ""):
+                copy = self._outside.located(os.path.join(entry, name + ending))
+                if ending and posix.access(copy, os.F_OK):
+                    return spec_from_file_location(name, copy)
+                if copy and posix.access(f"{copy}/", os.F_OK):
+                    folders.append(copy)
+        return namespace_spec(name, lambda: folders) if folders else None

@@ -1,0 +1,68 @@
+"""Let common native libraries read a copied file by its original path.
+
+Config files and dataset manifests often list absolute paths. If the remote user has a different
+home directory, those paths cannot be created there, and native code bypasses `file_patches.py`.
+"""
+
+from __future__ import annotations
+
+import os
+import posix
+import sys
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any
+
+from arignote.base.internals import registry
+from arignote.base.internals.imports import after_import
+from arignote.ssh.worker.paths import paths
+from arignote.ssh.worker.replacing import replace
+
+_READERS = {
+    "cv2": {"imread": "filename"},
+    "h5py": {"File": "name"},
+    "pyarrow": {"memory_map": "path"},
+    "pyarrow.ipc": {"RecordBatchFileReader": "source", "RecordBatchStreamReader": "source"},
+    "pyarrow.parquet": {"ParquetFile": "source", "read_table": "source"},
+    "soundfile": {"SoundFile": "file"},
+    "torchaudio": {"load": "uri"},
+}
+"""The functions and classes whose first parameter is a file, and the name of that parameter."""
+
+
+def install() -> None:
+    """Patch each library's readers once the script imports the library."""
+    for module in _READERS:
+        after_import(module, partial(_patch, module))
+
+
+def _patch(module_name: str) -> None:
+    module = sys.modules[module_name]
+    for name, parameter in _READERS[module_name].items():
+        reader: Any = vars(module).get(name)
+        if isinstance(reader, type):
+            initialize = _redirected(parameter, 1, reader.__init__)  # type: ignore[misc]
+            registry.replace(reader, "__init__", initialize)
+        elif reader is not None:
+            replace(module, name, partial(_redirected, parameter, 0))
+
+
+def _redirected(parameter: str, position: int, original: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(original)
+    def read(*arguments: Any, **options: Any) -> Any:
+        given = list(arguments)
+        if len(given) > position:
+            given[position] = _readable(given[position])
+        elif parameter in options:
+            options[parameter] = _readable(options[parameter])
+        return original(*given, **options)
+
+    return read
+
+
+def _readable(file: Any) -> Any:
+    """Return the path of this host's copy if native code would not find `file`, or else `file`."""
+    if not isinstance(file, str | os.PathLike) or posix.access(file, os.F_OK):
+        return file
+    # The patched `exists` also downloads the file, or reports it so that we can suggest `--copy`.
+    return copy if os.path.exists(copy := paths().located(file)) else file

@@ -1,0 +1,102 @@
+"""Imports and native libraries find a copied file by the path that it has on the local host."""
+
+from importlib.util import find_spec
+
+import pytest
+from PIL import Image
+
+LIBRARIES = {
+    "soundfile": "class SoundFile:\n    def __init__(self, file): self.text = read(file)",
+    "h5py": "class File:\n    def __init__(self, name): self.text = read(name)",
+    "torchaudio": "def load(uri): return read(uri)",
+}
+"""Imitations of libraries that the test environment does not have."""
+NATIVE_READ = "import posix\ndef read(path): return posix.read(posix.open(path, 0), 9)\n"
+
+
+def put(folder, files):
+    for path, text in files.items():
+        (folder / path).parent.mkdir(parents=True, exist_ok=True)
+        (folder / path).write_text(text)
+
+
+def test_a_symlinked_module_is_imported_through_its_parent_directory(site, disk):
+    modules = ["regular/__init__.py", "namespace/part.py", "single.py", "private.py"]
+    put(disk, dict.fromkeys(modules, "WIDTH = 4"))
+    (site.project / "links").mkdir()
+    for name in ("regular", "namespace", "single.py"):
+        (site.project / "links" / name).symlink_to(disk / name)
+    site.run("""
+import importlib.util
+sys.path.append("../only here")
+import regular, namespace.part, single
+assert regular.WIDTH == namespace.part.WIDTH == single.WIDTH == 4
+assert bool(importlib.util.find_spec("private")) == (rank == 0)
+""")
+
+
+def test_audio_and_hdf5_readers_are_redirected_to_the_copy(site, disk):
+    put(site.project, {f"{name}.py": NATIVE_READ + text for name, text in LIBRARIES.items()})
+    put(disk, {"sample": "sound"})
+    script = """
+import h5py, pickle, soundfile, torchaudio
+path = "../only here/sample"
+assert soundfile.SoundFile(path).text == h5py.File(name=Path(path)).text == b"sound"
+assert pickle.loads(pickle.dumps(torchaudio.load))(path) == b"sound"
+"""
+    site.run(script, arguments=[str(disk)])
+
+
+def test_pyarrow_and_opencv_are_redirected_to_the_copy(site, disk):
+    # Importing OpenCV here would change this process's environment variables.
+    if not find_spec("cv2"):
+        pytest.skip("needs OpenCV")
+    pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+
+    table = pa.table({"x": [1, 2]})
+    parquet.write_table(table, disk / "parquet")
+    for name, create in (("file", pa.ipc.new_file), ("stream", pa.ipc.new_stream)):
+        with create(str(disk / name), table.schema) as writer:
+            writer.write(table)
+    Image.new("RGB", (2, 2)).save(disk / "image.png")
+    script = """
+import cv2, pyarrow as pa, pyarrow.parquet as parquet
+data = Path("../only here")
+tables = [
+    pa.ipc.open_file(data / "file").read_all(),
+    pa.ipc.open_file((data / "file").read_bytes()).read_all(),
+    pa.ipc.open_stream(str(data / "stream")).read_all(),
+    pa.ipc.open_stream(pa.memory_map(str(data / "stream"))).read_all(),
+    parquet.ParquetFile(data / "parquet").read(),
+    parquet.read_table(source=data / "parquet"),
+]
+assert all(table.to_pydict() == {"x": [1, 2]} for table in tables)
+assert cv2.imread(str(data / "image.png")).shape == (2, 2, 3)
+assert cv2.imread(str(data / "missing.png")) is None
+"""
+    site.run(script, arguments=[str(disk)])
+
+
+def test_a_directory_named_like_a_patched_library_is_still_importable(site):
+    put(site.project, {"h5py/notes.txt": ""})
+    site.run("import h5py")
+
+
+def test_a_failure_of_another_native_library_explains_the_original_path(site, homes):
+    homes("shared", "data/train.mdb")
+    path = site.homes / "shared/data/train.mdb"
+    script = f"if rank: raise OSError('{path}: No such file or directory')"
+    _, err = site.run(script, "--copy", str(path.parent), code=1)
+    assert f"me@b has a copy of {path}, but at a different path" in err
+
+
+def test_an_unfetched_checkpoint_is_not_blamed_for_a_logged_file_of_the_same_name(site):
+    script = """
+rank or write("out/model.pt", "x" * 200_000)
+barrier()
+if rank:
+    print("loading pretrained/model.pt", *"steps", sep="\\n", file=sys.stderr)
+    raise ValueError("unrelated")
+time.sleep(3600)
+"""
+    assert "had not fetched" not in site.run(script, code=1)[1]
