@@ -157,6 +157,28 @@ def test_running_from_the_parent_is_not_suggested_if_it_uploads_private_files(re
     assert "env -C" not in refusal(*place)
 
 
+def test_excluded_arguments_and_scripts_are_found_after_env(site, root):
+    put(root, "trainer/go.py", "trainer/last.pt", "data/a.pt", "unrelated.pt", text="")
+    site.project = root
+    (root / ".arignoteignore").write_text("*.pt")
+    words = ["-C", "trainer", "python", "go.py", "--resume=last.pt", "../data/a.pt", "unrelated.pt"]
+    _, err = site.run("", program="env", arguments=words)
+    assert re.findall(r"the argument (\S+) is excluded", err) == ["last.pt", "../data/a.pt"]
+    (root / ".arignoteignore").write_text("go.py")
+    for script in (["go.py"], ["-m", "go"]):
+        _, err = site.run("", program="env", arguments=[*words[:3], *script], code=2)
+        assert "cannot run trainer/go.py on me@b, because the file is excluded" in err
+
+
+def test_missing_arguments_are_looked_up_from_the_directory_of_env(site, disk, root):
+    put(disk, "a", "b"), put(root, "trainer/go.py", text="")
+    site.project = root
+    # The second path would only exist if it started from the root.
+    words = ["-C", "trainer", "python", "go.py", "../../only here/a", "../only here/b"]
+    _, err = site.run("", "--set=launch.copy_gb=0", program="env", arguments=words)
+    assert re.findall("the argument '(.*)' is a path outside", err) == ["../../only here/a"]
+
+
 @pytest.mark.parametrize("option", [["-C", "trainer"], ["-Ctrainer"], ["--chdir=trainer"]])
 def test_a_command_after_env_is_read_in_its_own_directory(tmp_path, monkeypatch, option):
     root = tmp_path.resolve() / "project"

@@ -42,6 +42,7 @@ from arignote.ssh.sync.recovery import recover, recover_all
 from arignote.ssh.sync.session_set import SessionSet
 
 _MOST_NAMED = 20
+_MOST_RESTART_WARNINGS = 5
 _DELIMITERS = re.compile(r"""[=,:;\s"'\[\]{}]""")
 """Matches the characters that can surround a path within an argument."""
 
@@ -73,7 +74,8 @@ class Folders:
         self._setups: dict[str, dict[str, Any]] = {}
         self._ranks: dict[str, list[int]] = {}
         self._entered: dict[str, AgentConnection] = {}
-        self._has_warned_of_restart = False
+        self._unresumable: set[Path] = set()
+        """The excluded top-level paths that `check_resumable` has warned about."""
 
     @property
     def mirrored(self) -> Sequence[str]:
@@ -179,9 +181,8 @@ class Folders:
         """Upload the working directory and the other paths that the run needs to the hosts."""
         uncopied = [name for name in self._hosts.remote if name not in self._outside.own]
         if is_first and uncopied:
-            for line in missing.about_arguments(
-                self._hosts, uncopied, self.root, self._job.words[1:]
-            ):
+            words = self._outside.named.words_with_bases()
+            for line in missing.about_arguments(self._hosts, uncopied, self.root, words):
                 self._console.remark(line)
         repair(self.root)
         if not self.mirrored:
@@ -240,28 +241,49 @@ class Folders:
         self._saves.note(host, Path(path), self._all_copies, self._sharing)
 
     def check_resumable(self, host: str, path: str) -> None:
-        """Warn once if a checkpoint's path is excluded, so that a restart could not resume from it.
+        """Warn if a checkpoint's path is excluded, so that a restart could not resume from it.
+
+        Each excluded top-level path gets one warning, because a file may only be named like a
+        checkpoint, and must then not hide the real checkpoints.
 
         Args:
-            path: the location on `host` of a checkpoint file, or of a directory for checkpoints,
-                which ends with a slash.
+            path: the location on `host` of a file that is named like a checkpoint, or of the
+                Trainer's `output_dir`, which ends with a slash.
         """
-        if self._has_warned_of_restart or not ignore.is_active():
+        is_folder = path.endswith("/")
+        has_warned_enough = len(self._unresumable) >= _MOST_RESTART_WARNINGS and not is_folder
+        if has_warned_enough or not ignore.is_active():
             return
         names = self.host_paths.names().get(host)
         here = names.here(path) if names else Path(path)
-        is_excluded = ignore.excludes_contents if path.endswith("/") else ignore.excludes
+        is_excluded = ignore.excludes_contents if is_folder else ignore.excludes
         # A host that uses its own files for a symlink's target is not affected by the patterns.
         blind = [name for name in self.mirrored if not self._outside.uses_own(name, here)]
-        if blind and is_excluded(here):
-            self._has_warned_of_restart = True
-            shown = here.relative_to(self.root) if here.is_relative_to(self.root) else here
-            self._console.say(
-                f"{shown} is {ignore.EXCLUDED}, so the workers on {shorten(blind)} cannot resume "
-                "from a checkpoint at that path. If --restarts restarts your script, training may "
-                "start again from step 0. Remove the pattern that excludes your checkpoints, and "
-                "start the run again."
-            )
+        if not (blind and is_excluded(here)):
+            return
+        if (top := self._top_of(here, is_folder=is_folder)) in self._unresumable:
+            return
+        self._unresumable.add(top)
+        shown = here.relative_to(self.root) if here.is_relative_to(self.root) else here
+        advice = (
+            "If --restarts restarts your script, training may start again from step 0. Remove"
+            if is_folder
+            else "If that file is a checkpoint, --restarts may start training again from step 0. "
+            "In that case, remove"
+        )
+        self._console.say(
+            f"your script saves to {shown}, which is {ignore.EXCLUDED}, so the workers on "
+            f"{shorten(blind)} cannot read it after a restart. {advice} the pattern that excludes "
+            "it, and start the run again."
+        )
+
+    def _top_of(self, path: Path, *, is_folder: bool) -> Path:
+        """Return the outermost excluded directory of `path`, or else its top-level directory."""
+        for folder in reversed([path, *path.parents] if is_folder else path.parents):
+            if ignore.excludes_contents(folder):
+                return folder
+        is_inside = path.is_relative_to(self.root)
+        return self.root / path.relative_to(self.root).parts[0] if is_inside else path.parent
 
     def bring_back(self, *, has_succeeded: bool, is_last: bool) -> None:
         """Copy the files that the run wrote on the reachable hosts back to the local host.
@@ -309,7 +331,8 @@ class Folders:
 
     def _check_script(self, host: str) -> None:
         """Raise a UserError if `.arignoteignore` excludes the script that the command runs."""
-        first, *rest = command.portable(self._job.words)
+        directory, _ = command.split_env(self._job.words)
+        first, *rest = command.portable(command.without_env(self._job.words))
         if first == "python":
             # Skip the interpreter's options, of which -X and -W take a value.
             while rest and rest[0].startswith("-") and rest[0] != "-m":
@@ -317,7 +340,8 @@ class Folders:
             first, *rest = rest or [first]
         scripts = [first]
         if first == "-m" and rest:
-            scripts = [rest[0].replace(".", "/") + end for end in (".py", "/__main__.py")]
+            module = Path(directory, rest[0].replace(".", "/"))
+            scripts = [f"{module}.py", f"{module}/__main__.py"]
         elif command.is_shell_script([first]) and not Path(first).is_file():
             scripts = [word for word in rest if not word.startswith("-")][:1]
         for script in scripts:
@@ -397,14 +421,17 @@ class Folders:
                 f"{ignore.FILE} keeps these paths off the remote hosts: "
                 f"{', '.join(paths[:_MOST_NAMED])}{more}"
             )
-        texts = (text for word in self._job.words[1:] for text in (word, *_DELIMITERS.split(word)))
-        for text in filter(None, dict.fromkeys(texts)):
-            path = self.root / os.path.expanduser(text)  # noqa: PTH111
+        arguments = {
+            text: base / os.path.expanduser(text)  # noqa: PTH111
+            for word, base in self._outside.named.words_with_bases()
+            for text in filter(None, (word, *_DELIMITERS.split(word)))
+        }
+        for text, path in arguments.items():
             if os.path.lexists(path) and ignore.excludes_target(path):
                 self.has_missed.set()
                 # A host that has its own version gets a different warning.
-                real, own = Path(os.path.realpath(path)), self._outside.own
-                if blind := [name for name in self.mirrored if real not in own[name].real]:
+                real = Path(os.path.realpath(path))
+                if blind := [n for n in self.mirrored if not self._outside.reads_own(n, real)]:
                     self._console.remark(
                         f"the argument {text} is {ignore.EXCLUDED}, so the workers on "
                         f"{shorten(blind)} cannot read it or resume from it"

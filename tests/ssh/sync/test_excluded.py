@@ -143,7 +143,49 @@ def test_an_excluded_argument_that_a_host_has_itself_is_named(site):
     assert f"me@b will use its own version of {site.homes}/shared/corpus/a.npy. That path" in err
 
 
-RESTART_WARNING = "so the workers on me@b cannot resume from a checkpoint at that path"
+@pytest.mark.usefixtures("homes")
+@pytest.mark.parametrize("others", [[], ["~/corpus/sub"]])
+def test_a_copy_hides_a_host_s_own_version_of_an_excluded_argument(site, others):
+    files = {"sub/a.npy": "1", "sub/labels.csv": "same"}
+    link_dataset(site, "*.npy", files, files | {"sub/a.npy": "old"})
+    script = "assert Path(sys.argv[1]).expanduser().exists() == (rank == 0)"
+    _, err = site.run(script, "--copy=~/corpus", arguments=["~/corpus/sub/a.npy", *others])
+    assert "the argument ~/corpus/sub/a.npy is excluded" in err and "own version" not in err
+
+
+@pytest.mark.usefixtures("homes")
+def test_a_host_can_read_an_excluded_argument_in_its_own_dataset(site):
+    link_dataset(site, "*.npy", {"a.npy": "1"}, {"a.npy": "old"})
+    _, err = site.run("Path('data/a.npy').read_text()", arguments=["~/corpus", "data/a.npy"])
+    assert "Some paths in it (a.npy) are excluded" in err and "cannot read it" not in err
+    (site.homes / "b/corpus/a.npy").unlink()
+    assert "cannot read it" in site.run("", arguments=["~/corpus", "data/a.npy"])[1]
+
+
+@pytest.mark.parametrize("patterns", ["*.npy", "data"])
+def test_a_shared_dataset_is_not_claimed_to_be_a_host_s_own(site, patterns):
+    (dataset := site.project.parent / "mounted").mkdir()
+    (dataset / "a.npy").touch(), (dataset / "labels.csv").touch()
+    (site.project / "data").symlink_to(dataset)
+    prepare(site, patterns)
+    site.customize("""
+def lexists(path, hides=os.path.lexists):
+    return os.path.exists(path) if "/mounted/" in str(path) else hides(path)
+os.path.lexists = lexists
+""")
+    assert "its own version" not in site.run("")[1]
+    # On a read-only mount, the launcher cannot create the file that would reveal the sharing.
+    site.customize("""
+def access(path, mode, real=os.access, **options):
+    return real(path, mode, **options) and not (mode & os.W_OK and str(path).endswith("/mounted"))
+os.access = access
+""")
+    assert f"its own version of {dataset}, unless the hosts share it" in site.run("")[1]
+
+
+RESTART_WARNING = (
+    "which is excluded by .arignoteignore, so the workers on me@b cannot read it after a restart"
+)
 
 
 @pytest.mark.parametrize(
@@ -158,15 +200,49 @@ RESTART_WARNING = "so the workers on me@b cannot resume from a checkpoint at tha
 def test_with_restarts_an_excluded_checkpoint_gets_one_warning(site, patterns, script, named):
     prepare(site, patterns)
     _, err = site.run(script, "--restarts=1")
-    assert f"{named} is excluded by .arignoteignore, {RESTART_WARNING}" in err
+    assert f"{named}, {RESTART_WARNING}. If that file is a checkpoint, " in err
     assert err.count(RESTART_WARNING) == 1
+
+
+@pytest.mark.parametrize(
+    ("patterns", "top"), [("cache/\nout/", ""), ("*.pt", ""), ("cache/\nout/", "work/")]
+)
+def test_an_excluded_cache_does_not_use_up_the_warning_about_checkpoints(site, patterns, top):
+    prepare(site, patterns)
+    script = f"""
+from itertools import product
+for letters in product("abcdefghijk", repeat=3) if rank == 0 else ():
+    write(f"{top}cache/{{''.join(letters)}}.pt")
+rank or (write("{top}cache/train/features.pt"), write("{top}out/ckpt.pt"))
+"""
+    _, err = site.run(script, "--restarts=1")
+    assert f"{top}out/ckpt.pt, {RESTART_WARNING}" in err and err.count(RESTART_WARNING) == 2
+
+
+def test_the_warnings_about_excluded_checkpoints_are_limited(site):
+    prepare(site, "*.pt")
+    _, err = site.run("rank or [write(f'{name}/a.pt') for name in 'abcdefgh']", "--restarts=1")
+    assert err.count(RESTART_WARNING) == 5
+
+
+@pytest.mark.usefixtures("homes")
+@pytest.mark.parametrize(
+    ("patterns", "arguments"), [("out/", ["~/out"]), ("*.pt", ["~/out", "~/out/run"])]
+)
+def test_an_empty_directory_on_a_host_gets_the_restart_warning(site, patterns, arguments):
+    for host in ("shared", "b"):
+        (site.homes / host / "out/run").mkdir(parents=True)
+    (site.project / "out").symlink_to(site.homes / "shared/out")
+    prepare(site, patterns)
+    _, err = site.run("rank or write('out/run/a.pt')", "--restarts=1", arguments=arguments)
+    assert f"out/run/a.pt, {RESTART_WARNING}" in err
 
 
 def test_with_restarts_a_checkpoint_behind_an_excluded_symlink_gets_a_warning(site, disk):
     (site.project / "out").symlink_to(disk)
     prepare(site, "out")
     _, err = site.run("rank and write('out/a.pt')", "--restarts=1")
-    assert f"{disk}/a.pt is excluded by .arignoteignore, {RESTART_WARNING}" in err
+    assert f"{disk}/a.pt, {RESTART_WARNING}" in err
 
 
 def test_with_restarts_the_trainer_s_excluded_output_dir_gets_a_warning_before_any_save(site):
@@ -181,7 +257,7 @@ Trainer.args = SimpleNamespace(output_dir="outputs")
 Trainer().train()
 """
     _, err = site.run(script, "--restarts=1")
-    assert err.count(f"outputs is excluded by .arignoteignore, {RESTART_WARNING}") == 1
+    assert err.count(f"saves to outputs, {RESTART_WARNING}. If --restarts") == 1
 
 
 @pytest.mark.parametrize(

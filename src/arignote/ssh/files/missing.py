@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -32,22 +32,25 @@ _NO_TOKEN = re.compile(r"401 (Client Error|Unauthorized)|GatedRepoError|private 
 
 
 def about_arguments(
-    hosts: Hosts, names: Sequence[str], root: Path, words: Sequence[str]
+    hosts: Hosts, names: Sequence[str], root: Path, words: Iterable[tuple[str, Path]]
 ) -> list[str]:
     """Return a warning for each path argument that does not exist on a remote host.
 
     This applies to paths outside the working directory, on hosts that get no copies. It is not an
     error, because rank 0 may be the only worker that needs the path.
+
+    Args:
+        words: each argument, with the directory that its relative paths start from.
     """
     lines = []
     named = {
-        word[argument.start : argument.end]: argument.path
-        for word in words
-        for argument in paths_in(word, root)
+        (base, word[argument.start : argument.end]): argument.path
+        for word, base in words
+        for argument in paths_in(word, root, base)
     }
-    for text, path in named.items():
-        if os.access(text, os.F_OK) and not path.is_relative_to(root):
-            found = hosts.each(partial(_exists, text), names)
+    for (base, text), path in named.items():
+        if os.access(base / text, os.F_OK) and not path.is_relative_to(root):
+            found = hosts.each(partial(_exists, str(base / text)), names)
             if missing := [name for name in found if not found[name]]:
                 lines.append(
                     f"the argument {text!r} is a path outside the working directory and does not "

@@ -69,8 +69,8 @@ def split_env(words: Sequence[str]) -> tuple[str, Sequence[str]]:
     """
     if len(words) < 3 or Path(words[0]).name != "env" or not (option := _CHDIR.fullmatch(words[1])):
         return "", words
-    directory, *rest = [*filter(None, [option[1]]), *words[2:]]
-    rest = list(dropwhile(lambda word: "=" in word, rest))
+    directory, start = (option[1], 2) if option[1] else (words[2], 3)
+    rest = list(dropwhile(lambda word: "=" in word, words[start:]))
     return (directory, rest) if rest else ("", words)
 
 

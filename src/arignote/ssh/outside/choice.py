@@ -147,9 +147,21 @@ class OutsidePaths:
         return copy or self.own[name].real.get(path)
 
     def uses_own(self, name: str, path: Path) -> bool:
-        """Return whether `path` is at or below a named path that a host has its own version of."""
-        named = (p for p in self.own[name].real if not self.never_copied_reasons.get(p))
-        return not path.is_relative_to(self._root) and any(map(path.is_relative_to, named))
+        """Return whether `path` is in a named path for which a host uses its own version."""
+        return bool(self._own_paths_at(name, path))
+
+    def reads_own(self, name: str, path: Path) -> bool:
+        """Return whether a host's workers get the host's own files for the excluded `path`."""
+        host, paths = self.own[name], self._own_paths_at(name, path)
+        # If a copy has replaced a parent directory, the workers look in the copy.
+        is_hidden = not host.hidden.keys().isdisjoint(path.parents)
+        return path in paths or host.has_files(paths if is_hidden else [*paths, path])
+
+    def _own_paths_at(self, name: str, path: Path) -> list[Path]:
+        """Return the named paths at or above `path` for which a host uses its own version."""
+        paths = () if path.is_relative_to(self._root) else (path, *path.parents)
+        had = filter(self.own[name].real.__contains__, paths)
+        return [p for p in had if not (self.never_copied_reasons.get(p) or self.in_copy(name, p))]
 
     def name_unshared_writes(self) -> None:
         """Warn about files that the run wrote but that were not synced between the hosts.
@@ -205,7 +217,7 @@ class OutsidePaths:
                 self.remarks.never_copied(path, why, lacking)
             for name in self.own if why == ignore.EXCLUDED else ():
                 # If the host uses its own version of a parent, `_choose_for` has already warned.
-                if not self.uses_own(name, path) and self.own[name].has_files([path]):
+                if not self.uses_own(name, path) and self.reads_own(name, path):
                     self.remarks.excluded(name, path, ())
 
     def _new_paths(self) -> list[Path]:
@@ -290,7 +302,9 @@ class OutsidePaths:
             self._copy(copies, [name for name in self.own if name in wanted], measured)
         for name in self._without_copy(outside):
             if name in unchecked and not self._shares(name, outside):
-                self.remarks.excluded(name, outside, unchecked[name])
+                # Equal inode numbers would not prove sharing, since cloned disks have them too.
+                may_share = _writable_folder(outside) is None
+                self.remarks.excluded(name, outside, unchecked[name], may_share=may_share)
 
     def _needs_copy_of_empty(self, name: str, outside: OutsideRoot) -> bool:
         """Return whether to copy a path that is missing or empty on the given host."""
@@ -305,8 +319,7 @@ class OutsidePaths:
 
     def _shares(self, name: str, outside: OutsideRoot, has_same_inodes: bool = False) -> bool:
         """Return whether a host accesses these local files through a shared file system."""
-        folder = outside.whole if is_folder(outside.whole) else outside.root
-        if not os.access(folder, os.W_OK):
+        if (folder := _writable_folder(outside)) is None:
             return has_same_inodes
         return bool(new_paths.hosts_sharing(self._hosts, [name], folder))
 
@@ -359,3 +372,9 @@ class OutsidePaths:
                     paths.setdefault(word[argument.start : argument.end], argument.path)
         for line in host.about_writes(paths) if paths else ():
             self._console.say(line)
+
+
+def _writable_folder(outside: OutsideRoot) -> Path | None:
+    """Return the directory in which a temporary file can reveal a shared file system, if any."""
+    folder = outside.whole if is_folder(outside.whole) else outside.root
+    return folder if os.access(folder, os.W_OK) else None

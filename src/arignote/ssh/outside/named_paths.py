@@ -49,6 +49,10 @@ class NamedPaths:
         self.asked = {path: real_path(path, root) for path in asked}
         self.symlinks: dict[tuple[str, str], Path] = {}
 
+    def words_with_bases(self) -> list[tuple[str, Path]]:
+        """Return each word after the first, with the directory that its paths start from."""
+        return list(zip(self.words, self._bases, strict=True))[1:]
+
     def add_symlinks(self, symlinks: Mapping[str, str]) -> None:
         """Record the symlinks that point from the working directory to paths outside of it."""
         for path, target in symlinks.items():

@@ -54,20 +54,25 @@ class OutsideRemarks:
             "your local version"
         )
 
-    def excluded(self, name: str, path: OutsideRoot | Path, parts: Sequence[str]) -> None:
+    def excluded(
+        self, name: str, path: OutsideRoot | Path, parts: Sequence[str], *, may_share: bool = False
+    ) -> None:
         """Warn that a host will use existing files that are excluded, and so were not compared.
 
         Args:
             parts: the excluded paths inside `path`, or none if all of it is excluded.
+            may_share: whether we could not test if the host mounts the local files.
         """
         what = (
             f"Some paths in it ({shorten(parts)}) are {ignore.EXCLUDED}, so they were"
             if parts
             else f"That path is {ignore.EXCLUDED}, so it was"
         )
+        unless = ", unless the hosts share it through a network file system" if may_share else ""
+        advice = "If the hosts do not share it, make" if may_share else "Make"
         self._remark(
-            f"{name} will use its own version of {path}. {what} not compared with your local "
-            f"files. Make sure that the files on {name} are up to date."
+            f"{name} will use its own version of {path}{unless}. {what} not compared with your "
+            f"local files. {advice} sure that the files on {name} are up to date."
         )
 
     def hidden(self, name: str, outside: OutsideRoot) -> None:

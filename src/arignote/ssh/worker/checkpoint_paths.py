@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -22,8 +23,10 @@ _CHECKPOINT = re.compile(
     r"|/checkpoint-\d+/[^/]*\.(json|model|py|txt)$"
 )
 """The last alternative is for the Trainer, which needs all files of a checkpoint to resume."""
-_MOST_REPORTS = 1000
+_MOST_REPORTS, _MOST_PER_FOLDER = 1000, 20
 _reported: set[str] = set()
+_counts: Counter[str] = Counter()
+"""The number of reports about each directory."""
 
 
 def note_write(path: str) -> None:
@@ -50,8 +53,12 @@ def watch_trainer(resolve: Callable[[Any], str]) -> None:
 
 
 def _report(path: str) -> None:
-    # A script that preprocesses a dataset may write millions of such files.
+    # A script that preprocesses a dataset may write millions of such files. The limit for each
+    # directory leaves some reports for the real checkpoints.
     kind = re.sub(r"\d+", "0", path)
-    if kind not in _reported and len(_reported) < _MOST_REPORTS:
+    folder = kind.rpartition("/")[0]
+    has_room = len(_reported) < _MOST_REPORTS and _counts[folder] < _MOST_PER_FOLDER
+    if has_room and kind not in _reported:
         _reported.add(kind)
+        _counts[folder] += 1
         report(Used(SAVES_TO, path))
