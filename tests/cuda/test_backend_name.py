@@ -1,4 +1,4 @@
-"""Through the tunnel, a script that asked for NCCL sees "nccl" and can do what NCCL allows."""
+"""Through the tunnel and over MPI, a script that asked for NCCL sees "nccl" and can act on it."""
 
 import re
 from pathlib import Path
@@ -20,6 +20,15 @@ def run(cli, hosts, way, *checks, **variables):
 
 def test_a_forwarded_group_acts_like_nccl(cli):
     run(cli, "aab", "tunnel", *CHECKS, "other_default_backends")
+
+
+@pytest.mark.slow
+def test_a_group_over_mpi_acts_like_nccl(cli):
+    cli.environment["PYTORCH_STAND_IN_GPUS"] = "3"
+    # The exit code does not matter, because the launcher objects that no model was trained.
+    with cli.start("run", "-n", "3", "--rule", "bsp", str(PROGRAM), *CHECKS) as process:
+        out, err = process.communicate()
+    assert out.count("passed") == 3 * len(CHECKS) and "Traceback" not in err, err
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from torch.distributed import get_backend, split_group
 RANK, SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 LAST = SIZE - 1
 DEVICE = torch.device("cuda", RANK)
-IS_FORWARDED = os.environ["ARIGNOTE_CONNECT"] != "direct"
+IS_FORWARDED = os.environ.get("ARIGNOTE_CONNECT") != "direct"  # MPI also replaces NCCL.
 torch.cuda.set_device(DEVICE)
 dist.init_process_group("nccl", device_id=DEVICE, timeout=timedelta(seconds=280))
 

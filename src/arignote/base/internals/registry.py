@@ -29,7 +29,7 @@ REASONS: dict[str, dict[str, str]] = {
         "*Rendezvous*": "next_rendezvous",
         "multiprocessing": "spawnv_passfds",
     },
-    "Make a forwarded process group look like the NCCL group that the script asked for": {
+    "Make a forwarded or MPI process group look like the group that the script asked for": {
         "torch": "get_backend split_group _process_group_name",
     },
     "Give NCCL and DeepSpeed process groups the same default timeout as gloo groups": {

@@ -165,7 +165,7 @@ class Batch(Completed):
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Wait for each operation and raise the first error, if any."""
         for work in self._works:
-            work.wait(timeout)
+            work.wait(timeout or timedelta(0))  # NCCL's handles do not accept None.
         return True
 
     def is_completed(self) -> bool:

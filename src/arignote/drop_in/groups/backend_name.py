@@ -1,8 +1,9 @@
-"""Make a forwarded process group look like the NCCL group that the script asked for.
+"""Make a group that uses Arignote's backend look like the group that the script asked for.
 
-When all traffic goes through the master port, Arignote's backend replaces NCCL between hosts
-(`forwarded_groups.py`). Many scripts accept only "gloo" or "nccl" from `get_backend`, so they get
-the name that they asked for. They may then call `split_group`, which torch rejects for our backend.
+Our backend replaces NCCL when all traffic goes through the master port (`forwarded_groups.py`), and
+any backend under MPI (`mpi_groups.py`). Many scripts accept only "gloo" or "nccl" from
+`get_backend`, so they get the name that they asked for. They may then call `split_group`, which
+torch rejects for our backend.
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ OURS = "arignote"
 _dist: Any = LazyModule("torch.distributed")
 
 of_default_group: str | None = None
-"""The NCCL backend that Arignote's backend replaces in the default group, if any."""
+"""The backend that Arignote's backend replaces in the default group, if any."""
 of_subgroups: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
-"""The NCCL backend that Arignote's backend replaces in each of the other groups."""
+"""The backend that Arignote's backend replaces in each of the other groups."""
 _splits: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 """How often each group has been split."""
 
@@ -86,7 +87,7 @@ def _split(original: Callable[[], Any], split: patches.Split) -> Any:
         name,
         ranks,
         timeout=given.get("timeout"),
-        backend=given.get("backend") or _replaced_in(parent) or _dist.get_backend(parent),
+        backend=given.get("backend") or _rename(parent, _dist.get_backend(parent)),
         backend_options=given.get("pg_options"),
         group_desc=given.get("group_desc"),
     )

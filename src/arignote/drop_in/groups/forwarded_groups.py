@@ -66,14 +66,14 @@ def prepare(workers: Communicator, given: Mapping[str, Any]) -> dict[str, Any]:
     own = [opens_ports(backend), would_use_nccl(backend)]
     opens, uses_nccl = zip(*workers.allgather_object(own, "init_process_group"), strict=True)
     # Scripts choose their collectives by the name, so it must say NCCL on all ranks or on none.
-    backend_name.of_default_group = _name_of_nccl(backend) if all(uses_nccl) else None
+    backend_name.of_default_group = name_of_nccl(backend) if all(uses_nccl) else None
     asked = backend or dist.Backend.UNDEFINED
     _patch = patch_of_new_group(partial(_new_group, workers, asked, gpu_of(given))).hold()
     # With a `device_id`, DeviceMesh would split the default group instead of creating new ones.
     return {"backend": OURS if any(opens) else backend, "pg_options": None, "device_id": None}
 
 
-def _name_of_nccl(backend: str | None) -> str:
+def name_of_nccl(backend: str | None) -> str:
     """Return the name that the script sees for a backend that would use NCCL."""
     return "nccl" if backend in (None, "", dist.Backend.UNDEFINED) else str(backend).lower()
 
@@ -92,7 +92,7 @@ def _new_group(
     group = original(**given | changes)
     if changes.get("backend") == OURS and isinstance(group, dist.ProcessGroup):
         if backend and would_use_nccl(backend):
-            backend_name.of_subgroups[group] = _name_of_nccl(backend)
+            backend_name.of_subgroups[group] = name_of_nccl(backend)
         elif not backend and backend_name.of_default_group:
             backend_name.of_subgroups[group] = backend_name.of_default_group
     return group

@@ -1,7 +1,8 @@
 """Arignote's wrapper for `init_process_group`, which joins the run before creating the group.
 
-Under an MPI launcher, the script's group also runs over MPI. Under torch's launchers, it uses the
-requested backend, unless traffic must go through the master port (`forwarded_groups.py`).
+Under an MPI launcher, the script's group also runs over MPI (`mpi_groups.py`). Under torch's
+launchers, it uses the requested backend, unless traffic must go through the master port
+(`forwarded_groups.py`).
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
     from arignote.comm.gloo import GlooCommunicator
     from arignote.comm.process_groups import started_by_mpi
     from arignote.comm.rendezvous import dist, rendezvous_for, with_place_from_url
-    from arignote.drop_in.groups import child_groups, forwarded_groups
+    from arignote.drop_in.groups import child_groups, forwarded_groups, mpi_groups
     from arignote.session import children
     from arignote.session.process import identity, process
 
@@ -101,6 +102,7 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
     if workers.local_rank == 0:
         accelerate.mention_unused_accelerator()
     if not isinstance(workers, GlooCommunicator):
+        mpi_groups.prepare(workers, backend)
         original("arignote", "mpi://", timeout=timeout)
         _stands_for_nccl = forwarded_groups.is_only_for_gpus(backend)
         return
