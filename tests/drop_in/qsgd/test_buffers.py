@@ -3,7 +3,10 @@
 from pathlib import Path
 
 import pytest
+import torch
 from pretended_hosts import run_on_hosts
+
+from arignote.drop_in.ddp.buffer_broadcast import BufferBroadcast
 
 PROGRAM = Path(__file__).parents[2] / "support/worker_checks/buffer_broadcast.py"
 
@@ -20,3 +23,26 @@ def test_equal_buffers_are_skipped_and_slow_ones_are_named(cli, hosts, way):
     assert "about 0.26 s on this network: bank. " in changing
     assert ": small0, small1, small2 and 2 more. " in small and "broadcast_buffers=False" in small
     assert not any("of buffers" in one.stderr for one in others)
+
+
+@pytest.mark.parametrize(
+    ("seconds_for", "is_slow"),
+    [
+        pytest.param(lambda size: 0.05 + size / 125e6, False, id="1 Gbit/s with latency"),
+        pytest.param(lambda size: 0.05 * (1 + (size > 1)) + size / 1e9, False, id="handshake"),
+        pytest.param(lambda size: 0.05, False, id="only latency"),
+        pytest.param(lambda size: 0.06 if size == 1 else 0.05, False, id="noise"),
+        pytest.param(lambda size: 0.05 + size / 4e6, True, id="32 Mbit/s with latency"),
+    ],
+)
+def test_latency_does_not_count_as_a_lack_of_bandwidth(monkeypatch, capsys, seconds_for, is_slow):
+    broadcast = BufferBroadcast(None, torch.device("cpu"))
+    monkeypatch.setattr(broadcast, "_largest", int)
+    monkeypatch.setattr(broadcast, "_send_seconds", lambda send, size: seconds_for(size))
+    monkeypatch.setattr(broadcast, "_check_seconds", lambda tensors: 10.0)
+    for _ in range(10):
+        broadcast.run({"bank": torch.zeros(1_000_000)}, lambda tensors: None)
+        broadcast.on_pass("DDP(Net)", 0.5, None)
+    assert 0 < broadcast._bytes_per_second < float("inf")
+    warning = capsys.readouterr().err
+    assert "about 1.00 s" in warning if is_slow else not warning

@@ -22,14 +22,18 @@ import torch.distributed as dist
 from torch import Tensor
 
 from arignote.base import accelerator, internals, wording
-from arignote.base.checksums import checksum_of
 from arignote.comm.links import measure_rate
 from arignote.comm.waiting import say
+from arignote.drop_in.qsgd.start import cpu_checksums, equal_on_all_ranks
 from arignote.replica.constants import mixed_sum_on_device
 
 LARGE_BYTES = 1 << 18
 _MOST_PROBE_BYTES = 1 << 23
 _PROBE_SECONDS = 0.03
+_PROBE_LATENCIES = 4
+"""A probe must also outlast this many latencies, so that an extra round trip changes little."""
+_LEAST_SECONDS = 1e-6
+"""Keeps the rate positive and finite if noise makes a probe as fast as a one-byte broadcast."""
 _TIMED_CHECKS = 3
 _MARGIN = 2
 """The broadcast must take this many times as long as the comparison. The comparison is wasted on
@@ -117,11 +121,12 @@ class BufferBroadcast:
         self._measured_bytes = size
         self._is_on_cpus = not self._largest(any(not tensor.is_cpu for tensor in tensors))
         # Time DDP's own broadcast, because NCCL may use a faster network than Arignote's messages.
+        latency = min(self._send_seconds(send, 1) for _ in range(_TIMED_CHECKS))
         self._bytes_per_second = measure_rate(
-            partial(self._send_seconds, send),
+            lambda probe: max(self._send_seconds(send, probe) - latency, _LEAST_SECONDS),
             LARGE_BYTES // 2,
             min(size, _MOST_PROBE_BYTES),
-            _PROBE_SECONDS,
+            max(_PROBE_SECONDS, _PROBE_LATENCIES * latency),
             confirms=True,
             skips_sizes=True,
         )
@@ -152,14 +157,10 @@ class BufferBroadcast:
         """Return whether each tensor has the same bits on all ranks. This waits for a GPU once."""
         if self._is_on_cpus:
             # This hash is much faster on a CPU, but a GPU cannot compute it.
-            hashes = [checksum_of([one.resolve_conj().resolve_neg()]) >> 1 for one in tensors]
-            own = torch.tensor(hashes, dtype=torch.int64, device=self._device)
+            own = cpu_checksums((one.resolve_conj().resolve_neg() for one in tensors), self._device)
         else:
             own = torch.stack([mixed_sum_on_device(one).to(self._device) for one in tensors])
-        # A single MAX all-reduce also yields the minimum, from the inverted bits.
-        bounds = torch.stack([own, ~own])
-        dist.all_reduce(bounds, dist.ReduceOp.MAX, self._group)
-        return [high == ~low for high, low in zip(*bounds.tolist(), strict=True)]
+        return equal_on_all_ranks(own, self._group)
 
 
 def _is_plain(tensor: Tensor) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
@@ -42,11 +42,19 @@ def differing(tensors: Sequence[Tensor], group: Any) -> list[Tensor]:
     """
     if not tensors:
         return []
-    own = [checksum_of([tensor]) >> 1 for tensor in tensors]
-    # A single MAX all-reduce also yields the minimum, from the negated values.
-    both = [own, [-checksum for checksum in own]]
-    bounds = torch.tensor(both, dtype=torch.int64, device=tensors[0].device)
+    equal = equal_on_all_ranks(cpu_checksums(tensors, tensors[0].device), group)
+    return [tensor for tensor, is_equal in zip(tensors, equal, strict=True) if not is_equal]
+
+
+def cpu_checksums(tensors: Iterable[Tensor], device: torch.device) -> Tensor:
+    """Hash each tensor on the CPU, and return the checksums as an int64 vector on `device`."""
+    checksums = [checksum_of([tensor]) >> 1 for tensor in tensors]
+    return torch.tensor(checksums, dtype=torch.int64, device=device)
+
+
+def equal_on_all_ranks(checksums: Tensor, group: Any) -> list[bool]:
+    """Return whether each int64 checksum is equal across `group`. All ranks must call this."""
+    # A single MAX all-reduce also yields the minimum, from the inverted bits.
+    bounds = torch.stack([checksums, ~checksums])
     dist.all_reduce(bounds, dist.ReduceOp.MAX, group)
-    return [
-        tensor for tensor, high, low in zip(tensors, *bounds.tolist(), strict=True) if high != -low
-    ]
+    return [high == ~low for high, low in zip(*bounds.tolist(), strict=True)]
