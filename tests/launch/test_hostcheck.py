@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from arignote.base.errors import ArignoteError, UserError, shorten
+from arignote.cli import main
 from arignote.config.settings import Launch
 from arignote.launch import hostcheck, remote_shell
 from arignote.launch.ending import reason
@@ -168,6 +169,22 @@ def test_a_run_starts_only_on_hosts_with_the_same_software(answers, facts):
         match=r"^h0 is away\. Run `arignote doctor --hosts h0,h1` to see 1 more problem\.$",
     ):
         check()
+
+
+@pytest.mark.parametrize("options", [[], ["--out=run"], ["--set=launch.launcher=mpirun"]])
+def test_run_checks_the_hosts_once_and_still_tests_the_network(
+    answers, monkeypatch, tmp_path, capsys, options
+):
+    def find_setup(settings, launched):
+        raise UserError(f"the network test has check_hosts={settings.check_hosts}")
+
+    monkeypatch.setattr("arignote.launch.recovery.find_setup", find_setup)
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").touch()
+    with pytest.raises(SystemExit):
+        main(["run", f"--hosts={','.join(FAR)}", "--rule=bsp", *options, "train.py"])
+    assert "the network test has check_hosts=True" in capsys.readouterr().err
+    assert len(answers["asked"]) == 1
 
 
 def machine(facts, node, *addresses):

@@ -66,6 +66,8 @@ def test_the_hosts_keep_their_order_without_a_shared_folder(tmp_path, monkeypatc
     monkeypatch.setattr("arignote.launch.hostcheck.is_here", lambda host: host == "a")
     monkeypatch.setattr("arignote.launch.hostcheck._may_see", lambda *_: False)
     monkeypatch.setattr("arignote.launch.script.prepare_script", lambda *_: None)
-    monkeypatch.setattr("arignote.launch.script.run_script", lambda one, *_: started.append(one))
+    monkeypatch.setattr(
+        "arignote.launch.script.run_script", lambda one, *_, **__: started.append(one)
+    )
     run_recorded(settings, prepare(Launch(), []), tmp_path, "none", ["train.py"])
     assert started == [settings]

@@ -147,9 +147,11 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
             err=True,
         )
     is_over_ssh = uses_ssh(settings, variables.get(RULE_VARIABLE), is_command=is_command)
+    is_checked = False
     if not is_over_ssh and _may_take_ssh(settings, given):
         needs_ssh = given["copies"] or not all(host.suits_mpi for host in named_hosts(settings))
-        is_over_ssh = bool(needs_ssh) or (not dry_run and _lacks_mpi(settings, words, variables))
+        is_checked = not (needs_ssh or dry_run)
+        is_over_ssh = _lacks_mpi(settings, words, variables) if is_checked else bool(needs_ssh)
     if is_over_ssh:
         job = ssh_job(settings, words, variables, given)
         # If the GPU counts determine the number of workers, the workers validate the shares.
@@ -188,12 +190,12 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         click.echo(launched.shell())
         return 0
     if folder is not None:
-        return run_recorded(settings, launched, folder, log, words)
+        return run_recorded(settings, launched, folder, log, words, is_checked=is_checked)
     if not (launched.flavor.has_launcher or settings.restarts or RULE_VARIABLE in variables):
         # A single worker needs no launcher, so let the script own the terminal and the exit code.
         sys.stdout.flush()
         os.execve(launched.argv[0], launched.argv, launched.environment)
-    return run_script(settings, launched, words=words)
+    return run_script(settings, launched, words=words, is_checked=is_checked)
 
 
 def _may_take_ssh(settings: Launch, given: dict[str, Any]) -> bool:
