@@ -88,6 +88,12 @@ REASONS: dict[str, dict[str, str]] = {
         "torch": "save",
         "safetensors": "safe_open serialize_file",
     },
+    "Let native libraries read a copied file by its original path": {
+        "cv2": "imread",
+        "pyarrow": "memory_map read_table",
+        "torchaudio": "load",
+        **dict.fromkeys(("File", "ParquetFile", "*Batch*Reader", "SoundFile"), "__init__"),
+    },
     "Report environment variables that are missing on a remote host": {"_Environ": "__class__"},
     "Make a nested launcher, such as `accelerate launch`, start a single worker": {
         "torch": "launch_agent _update_default_pg rendezvous",
