@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from arignote.ssh.host import command
+from arignote.ssh import command
 
 SHOW = "import os, sys; print('worker', os.environ['RANK'], *sys.argv[1:])\n"
 FILES = {

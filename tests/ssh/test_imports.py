@@ -9,7 +9,7 @@ import pytest
 
 from arignote.base.errors import UserError
 from arignote.config.settings import Launch
-from arignote.ssh.host import command
+from arignote.ssh import command
 from arignote.ssh.job import Job
 from arignote.ssh.outside.named_paths import NamedPaths
 

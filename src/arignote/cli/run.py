@@ -121,7 +121,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     from arignote.launch_common.script_rule import check_shares, rule_variables
     from arignote.launch_common.variables import about_secrets
     from arignote.recorder.events import OUT_VARIABLE
-    from arignote.ssh.host import command
+    from arignote.ssh import command
     from arignote.ssh.job import uses_ssh
 
     resolved = _settings(given)
@@ -281,7 +281,7 @@ def _settings(given: dict[str, Any]) -> Settings:
 def _checked_words(script: str, arguments: tuple[str, ...], *, module: bool) -> list[str]:
     """Return the workers' command line. Raise a UserError if the script or command is not found."""
     from arignote.launch_common.torchrun import unknown_option
-    from arignote.ssh.host import command
+    from arignote.ssh import command
 
     if script.startswith("-"):
         # Click treats the first unknown option as the script name.

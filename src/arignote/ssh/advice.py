@@ -17,13 +17,14 @@ from arignote.ssh.console import size_text, with_tilde
 from arignote.ssh.differences import Differences, measure_path
 from arignote.ssh.disk import hub_cache
 from arignote.ssh.disk.amount import Amount
-from arignote.ssh.files import failed_imports, missing
+from arignote.ssh.files import missing
 from arignote.ssh.files.argument_paths import real_path
 from arignote.ssh.files.outside_roots import COUNT_SECONDS
 from arignote.ssh.files.project_root import how_to_run_from
 from arignote.ssh.folders import Folders
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
+from arignote.ssh.python import failed_imports
 from arignote.ssh.remedy import Remedy
 from arignote.ssh.restart_prompt import Lack
 from arignote.ssh.worker.reports import Program
@@ -116,7 +117,7 @@ class Advice:
         """Return the local module that `host` failed to import because it was not copied."""
         if host not in self._folders.mirrored:
             return None
-        return self._hosts.imports.find(host, error, self._folders.host_paths.names()[host])
+        return self._hosts.imports.find(host, error, self._folders.host_paths.names()[host].here)
 
     def _to_copy_for(self, module: failed_imports.LocalModule) -> list[Path]:
         """Return the `--copy` path for a module outside the working directory, if there is one."""

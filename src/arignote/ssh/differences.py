@@ -11,6 +11,7 @@ from itertools import zip_longest
 from pathlib import Path
 
 from arignote.base.errors import shorten
+from arignote.ssh.command import is_shell_script
 from arignote.ssh.connection import Event
 from arignote.ssh.console import with_tilde
 from arignote.ssh.disk import hub_cache, privacy
@@ -19,7 +20,6 @@ from arignote.ssh.files.argument_paths import is_folder, real_path
 from arignote.ssh.files.outside_roots import Measured, measure, one_root
 from arignote.ssh.files.path_names import PathNames, is_in_mirror
 from arignote.ssh.files.unshared import HERE, MissingPath, Unshared, Use
-from arignote.ssh.host.command import is_shell_script
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
 from arignote.ssh.protocol.events import Said

@@ -18,6 +18,7 @@ from typing import Any
 
 from arignote.base.errors import UserError, shorten
 from arignote.launch_common.hosts import Host
+from arignote.ssh import command
 from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console
 from arignote.ssh.disk import ignore, privacy
@@ -31,7 +32,6 @@ from arignote.ssh.files.hub_copies import HubCopies
 from arignote.ssh.files.mirror_set import MirrorSet
 from arignote.ssh.files.run_notes import Noted, RunNote
 from arignote.ssh.files.trainer_saves import TrainerSaves
-from arignote.ssh.host import command
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
 from arignote.ssh.outside.choice import OutsidePaths

@@ -18,13 +18,13 @@ from arignote.ssh import tags
 from arignote.ssh.checks import about_gpus, ask_and_check, torch_mismatches
 from arignote.ssh.connection import AgentConnection, Event, Events, LostHostError
 from arignote.ssh.console import Console
-from arignote.ssh.files.failed_imports import FailedImports
 from arignote.ssh.outages import Outages
 from arignote.ssh.protocol.agent import Agent
 from arignote.ssh.protocol.events import Said
 from arignote.ssh.python import program
 from arignote.ssh.python.choice import Pythons
 from arignote.ssh.python.differences import Differences
+from arignote.ssh.python.failed_imports import FailedImports
 
 T = TypeVar("T")
 U = TypeVar("U")

@@ -19,9 +19,9 @@ from arignote.launch_common.hosts import Host, find_allocation, named_hosts, ref
 from arignote.launch_common.mpirun import find_mpirun
 from arignote.launch_common.slots import distribute, fill
 from arignote.launch_common.variables import asked_variables, for_other_hosts
+from arignote.ssh import command
 from arignote.ssh.disk import privacy
 from arignote.ssh.files.project_root import how_to_run_from
-from arignote.ssh.host import command
 
 _MOST_PER_HOST = 128
 _ALSO_FORWARDED = (

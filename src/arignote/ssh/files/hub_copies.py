@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from arignote.base.errors import UserError
+from arignote.ssh import command
 from arignote.ssh.connection import AgentConnection
 from arignote.ssh.console import Console
 from arignote.ssh.disk import hub_cache, tree
@@ -20,7 +21,6 @@ from arignote.ssh.disk.privacy import why_kept_local
 from arignote.ssh.files import refusals
 from arignote.ssh.files.mirror_set import send_files
 from arignote.ssh.files.outside_roots import OutsideRoot
-from arignote.ssh.host import command
 from arignote.ssh.hosts import Hosts
 
 

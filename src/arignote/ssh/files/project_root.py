@@ -7,9 +7,9 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
+from arignote.ssh import command
 from arignote.ssh.console import with_tilde
 from arignote.ssh.disk import ignore, privacy
-from arignote.ssh.host import command
 
 
 def how_to_run_from(root: Path, words: Sequence[str]) -> str:

@@ -17,7 +17,8 @@ from typing import Any
 
 from arignote.base import control, env_vars
 from arignote.base.claims import remove_claimed
-from arignote.ssh.host import command, defaults
+from arignote.ssh import command
+from arignote.ssh.host import defaults
 from arignote.ssh.host.environment import with_offered
 from arignote.ssh.host.files import Files
 from arignote.ssh.host.process_tree import end_descendants

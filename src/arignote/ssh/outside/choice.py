@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from arignote.base.errors import UserError
+from arignote.ssh import command
 from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console, with_tilde
 from arignote.ssh.disk import ignore, privacy
@@ -30,7 +31,6 @@ from arignote.ssh.files.outside_roots import (
     roots_for,
     roots_for_new,
 )
-from arignote.ssh.host import command
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
 from arignote.ssh.outside import new_paths

@@ -7,11 +7,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from arignote.ssh import command
 from arignote.ssh.console import with_tilde
 from arignote.ssh.disk import privacy
 from arignote.ssh.disk.listing import is_log, parent_of
 from arignote.ssh.files.argument_paths import paths_in, real_path
-from arignote.ssh.host import command
 
 
 class Spelling(NamedTuple):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from importlib.machinery import PathFinder
 from itertools import takewhile
 from pathlib import Path
@@ -17,7 +17,6 @@ from typing import NamedTuple
 
 from arignote.ssh.connection import Event
 from arignote.ssh.disk import ignore
-from arignote.ssh.files.path_names import PathNames
 from arignote.ssh.python import installed, program
 from arignote.ssh.worker.reports import SearchPath
 
@@ -50,14 +49,18 @@ class FailedImports:
         if isinstance(event.news, SearchPath):
             self._paths[event.host][tuple(event.news.folders)] = None
 
-    def find(self, host: str, error: str, names: PathNames) -> LocalModule | None:
-        """Return the module that `error` is about, if it is excluded or outside what is copied."""
+    def find(self, host: str, error: str, here: Callable[[str], Path]) -> LocalModule | None:
+        """Return the module that `error` is about, if it is excluded or outside what is copied.
+
+        Args:
+            here: returns the local path that corresponds to a path on `host`.
+        """
         # A host drops the entries of PYTHONPATH that it does not have.
         entries = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
         of_variable = list(map(os.path.abspath, entries))
         for name in _modules_in(error):
             for reported in list(self._paths[host])[: -_MOST_SEARCH_PATHS - 1 : -1]:
-                own = [str(names.here(one)) for one in reported if not installed.is_in_site(one)]
+                own = [str(here(one)) for one in reported if not installed.is_in_site(one)]
                 ahead = len(list(takewhile(lambda one: not installed.is_in_site(one), reported)))
                 found = _locate(name, [*own[:ahead], *installed.search_path(), *own[ahead:]])
                 if found is None or _is_installed(found.path):
