@@ -268,8 +268,8 @@ class Folders:
         advice = (
             "If --restarts restarts your script, training may start again from step 0. Remove"
             if is_folder
-            else "If that file is a checkpoint, --restarts may start training again from step 0. "
-            "In that case, remove"
+            else "If that file is a checkpoint, --restarts may start training again from step 0 "
+            "there, and the hosts would then train different weights. In that case, remove"
         )
         self._console.say(
             f"your script saves to {shown}, which is {ignore.EXCLUDED}, so the workers on "
