@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Callable
+from traceback import walk_stack
 from types import SimpleNamespace
 from typing import Any
 
@@ -65,6 +67,18 @@ def patch_of_skipped_steps(skipped: Callable[[Any], None]) -> Patch:
         return maybe_step
 
     return Patch(lambda: torch.amp.GradScaler, "_maybe_opt_step", wrap)
+
+
+def loss_scale_of_caller() -> float:
+    """Return the loss scale of the GradScaler that has called this optimizer step, or else 0.
+
+    The result is 0 for a fused optimizer too, because a GradScaler never skips its `step` call.
+    """
+    for frame, _ in walk_stack(inspect.currentframe()):
+        module, function = frame.f_globals.get("__name__"), frame.f_code.co_name
+        if (module, function) == ("torch.amp.grad_scaler", "_maybe_opt_step"):
+            return float(frame.f_locals["self"].get_scale())
+    return 0.0
 
 
 @assumption("GradScaler")

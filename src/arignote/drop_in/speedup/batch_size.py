@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from statistics import fmean, median_low
 
 from arignote.base import wording
+from arignote.base.internals.optimizers import loss_scale_of_caller
 from arignote.comm.notes import Notes
 from arignote.drop_in.frameworks import global_batch
 from arignote.drop_in.frameworks.global_batch import Recipe
@@ -35,6 +36,7 @@ class BatchCounter:
         self._recipe: Recipe | None = None
         self._steps = 0
         self._samples = 0
+        self._loss_scale = 0.0
         self._counts: dict[int, list[int]] = defaultdict(list)
         self.is_pending = False
 
@@ -57,8 +59,11 @@ class BatchCounter:
             self._recipe = global_batch.recipe_of_caller()
         elif first is not owner:
             return
-        self._steps += 1
         samples, self._samples = self._samples, 0
+        earlier_scale, self._loss_scale = self._loss_scale, loss_scale_of_caller()
+        if self._loss_scale < earlier_scale:
+            return  # The count includes the samples of steps that a GradScaler has skipped.
+        self._steps += 1
         # The count of the first step is unreliable, because loaders may prefetch batches.
         if not 1 < self._steps <= 1 + _COUNTED_STEPS:
             return
