@@ -84,7 +84,8 @@ def about_git(host: str, error: str, root: Path) -> str:
         return ""
     return (
         f"the .git directory is not copied to {host}, so git commands fail there. Run git before "
-        "`arignote run` and pass the result to your script."
+        "`arignote run` and pass the result to your script. To run the script unchanged, see "
+        '"Scripts that run git" in docs/files.md.'
     )
 
 
