@@ -30,6 +30,12 @@ def suggested_copies(line):
     return shlex.split(re.search("Add (--copy .*?) to upload it", line)[1])
 
 
+def suggested_command(line):
+    """Return Arignote's options and the `env` command in the advice to run from the root."""
+    words = shlex.split(re.search(r"`cd \.\. && arignote run (.*)`", line)[1])
+    return words[: words.index("env")], words[words.index("env") :]
+
+
 @pytest.fixture
 def root(site):
     """The project's root. Runs start in its subdirectory `trainer`."""
@@ -46,7 +52,8 @@ def test_both_fixes_for_an_import_from_the_parent_directory_work(site, root):
     assert suggested_copies(line) == ["--copy", str(root / "layers")]
     site.run(FROM_PARENT, *suggested_copies(line))
 
-    program, *arguments = shlex.split(re.search(r"`cd \.\. && arignote run \.\.\. (.*)`", line)[1])
+    options, (program, *arguments) = suggested_command(line)
+    assert options == ["--hosts", "localhost,me@b", "--set", "launch.launcher=ssh"]
     assert arguments == ["-C", "trainer", "python", "train.py", "--out", "../out"]
     with (site.project / "train.py").open("a") as file:
         file.write("write(f'{sys.argv[2]}/{rank}', str(WIDTH))")
@@ -55,6 +62,20 @@ def test_both_fixes_for_an_import_from_the_parent_directory_work(site, root):
     site.run("", program=program, arguments=arguments)
     assert site.files(root / "out") == {"0": "4", "1": "4"}
     assert b"NOT FOR OTHER HOSTS" not in site.traces_on()
+
+
+def test_the_suggested_command_keeps_the_options_and_their_paths(site, root):
+    put(site.project, "my settings.toml", text="")
+    put(root.parent, "corpus/a")
+    typed = ["-c", "my settings.toml", "--restarts=0", "--set=launch.threads=1"]
+    typed += ["--copy=../layers", "--copy=../../corpus", "--copy=.."]
+    options, _ = suggested_command(site.run("", *typed, code=2)[1])
+    assert options == [
+        *("--hosts", "localhost,me@b"),
+        *("--set", "launch.launcher=ssh", "--set", "launch.threads=1"),
+        *("--config", str(site.project / "my settings.toml"), "--restarts", "0"),
+        *("--copy", str(root.parent / "corpus")),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -146,7 +167,7 @@ def refusal(tmp_path, monkeypatch):
 )
 def test_copying_the_parent_directory_suggests_running_from_it(refusal, words, shown):
     error = refusal("project/trainer", "go.sh", words=words)
-    assert f"`cd .. && arignote run ... env -C trainer {shown}`" in error
+    assert f"`cd .. && arignote run env -C trainer {shown}`" in error
     assert "all of ~/project except for the paths in ~/project/.arignoteignore" in error
 
 

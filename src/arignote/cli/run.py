@@ -6,12 +6,14 @@ import os
 import shlex
 import sys
 import uuid
+from collections.abc import Sequence
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from arignote.base.errors import UserError
 from arignote.cli.options import (
@@ -153,7 +155,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         is_checked = not (needs_ssh or dry_run)
         is_over_ssh = _lacks_mpi(settings, words, variables) if is_checked else bool(needs_ssh)
     if is_over_ssh:
-        job = ssh_job(settings, words, variables, given)
+        job = ssh_job(settings, words, variables, given, _typed_options(given))
         # If the GPU counts determine the number of workers, the workers validate the shares.
         check_shares(given["shares"], settings, knows_workers=job.has_total or not job.counted)
         if dry_run:
@@ -234,8 +236,26 @@ def _lacks_mpi(settings: Launch, words: list[str], variables: dict[str, str]) ->
     return False
 
 
+def _typed_options(given: dict[str, Any]) -> list[str]:
+    """Return the options on the command line, except for `--copy`, with absolute paths."""
+    context, words = click.get_current_context(), []
+    for option in context.command.params:
+        name, flag = option.name or "", max(option.opts, key=len)
+        is_typed = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+        if not is_typed or name not in given or name == "copies":
+            continue
+        for value in given[name] if option.multiple else [given[name]]:
+            text = str(Path(value).absolute() if option.metavar in ("FILE", "DIR") else value)
+            words += [flag] if value is True else [flag, text]
+    return words
+
+
 def ssh_job(
-    settings: Launch, words: list[str], variables: dict[str, str], given: dict[str, Any]
+    settings: Launch,
+    words: list[str],
+    variables: dict[str, str],
+    given: dict[str, Any],
+    options: Sequence[str] = (),
 ) -> Job:
     """Build and validate the `Job` that describes a run launched over ssh."""
     from arignote.launch_common.hosts import merge_hosts, named_hosts, parse_host
@@ -252,7 +272,8 @@ def ssh_job(
     uncounted = [host.name for host in hosts if not (host.has_count or given["per_node"])]
     typed = map(os.path.expanduser, given.get("copies", ()))
     copies = [Path(os.path.abspath(path)) for path in typed]  # noqa: PTH100
-    job = Job(settings, words, variables, uncounted, has_total, given["master_port"] or 0, copies)
+    port = given["master_port"] or 0
+    job = Job(settings, words, variables, uncounted, has_total, port, copies, options)
     job.check()
     return job
 

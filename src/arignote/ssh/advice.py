@@ -132,8 +132,9 @@ class Advice:
 
     def _about_outside(self, module: failed_imports.LocalModule, lack: Lack) -> str:
         # The restart prompt only offers `--copy`, because the other way uploads much more.
-        root = module.top.parent
-        advice = root in self._folders.root.parents and how_to_run_from(root, self._job.words)
+        root, job = module.top.parent, self._job
+        is_above = root in self._folders.root.parents
+        advice = is_above and how_to_run_from(root, job.words, job.options, job.copies)
         return (
             f"{lack.host} could not import {module.name}, because {with_tilde(module.path)} is "
             f"outside the working directory. Add {lack.remedy} to upload it."

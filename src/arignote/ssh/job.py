@@ -62,6 +62,8 @@ class Job:
     port: int = 0
     copies: Sequence[Path] = ()
     """The absolute paths that were passed to `--copy`."""
+    options: Sequence[str] = ()
+    """The user's other options, in a form that also works from another directory."""
 
     @property
     def hosts(self) -> list[Host]:
@@ -112,11 +114,11 @@ class Job:
                 "its permissions."
             )
         if path.resolve() in Path.cwd().parents:
-            advice = how_to_run_from(path.resolve(), self.words)
+            advice = how_to_run_from(path.resolve(), self.words, self.options, self.copies)
             raise UserError(
                 f"--copy {path} contains the working directory, which is not allowed. Pass only "
                 "the files or subdirectories that you need from it."
-                + (advice and f" Alternatively, remove the option and {advice}.")
+                + (advice and f" Alternatively, {advice}.")
             )
         if why := privacy.why_never_copied(path):
             raise UserError(
