@@ -13,7 +13,7 @@ from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.base.internals import deepspeed
 from arignote.drop_in.zero import hosts
 
-_LOWEST = 0, 17
+_OLDEST = "0.16.8"
 NEWEST_TESTED = "0.20.4"
 _SUPPORTED = """
     train_batch_size train_micro_batch_size_per_gpu gradient_accumulation_steps gradient_clipping
@@ -27,7 +27,7 @@ _SUPPORTED = """
 """
 """The top-level config keys that work with a rule."""
 _UNSUPPORTED = {
-    "0.17.0": """
+    _OLDEST: """
         amp autotuning compile compression_training curriculum_learning data_efficiency
         data_parallel_size eigenvalue elasticity graph_harvesting hybrid_engine nebula
         progressive_layer_drop sequence_parallel_size sparse_attention sparse_gradients
@@ -82,10 +82,8 @@ _FEATURES = {
 def unsupported_in_run() -> str:
     """Describe an unsupported DeepSpeed version or run option, or return an empty string."""
     version = deepspeed.version()
-    if _release(version) < _LOWEST:
-        return (
-            f"DeepSpeed {version} (the oldest supported version is {'.'.join(map(str, _LOWEST))})"
-        )
+    if _release(version) < _release(_OLDEST):
+        return f"DeepSpeed {version} (the oldest supported version is {_OLDEST})"
     if name := deepspeed.missing_name():
         return f"DeepSpeed {version}, which does not have {name}"
     return "DeepSpeed together with --shares" if os.environ.get(SHARES_VARIABLE) else ""
