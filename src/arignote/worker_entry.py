@@ -14,9 +14,13 @@ def register() -> None:
     """Register Arignote's backend and `mpi://` with torch, and install its patches in workers."""
     import torch
 
+    from arignote.base.internals.imports import make_optional
     from arignote.compat import torch_backend
     from arignote.session.no_exchange_warning import watch_if_launched
 
+    # Installing Arignote installs mpi4py, which raises a RuntimeError on a machine without MPI.
+    # Lightning probes for MPI in every script, and only expects an ImportError.
+    make_optional("mpi4py.MPI")
     # With MPI, remote workers get only ARIGNOTE_RELAY.
     if os.environ.keys() & {"ARIGNOTE_CONTROL", "ARIGNOTE_RELAY"}:
         from arignote.base.claims import claim_folders_of_multiprocessing

@@ -52,3 +52,19 @@ assert {target} in registry.applied.values(), registry.applied
     variables = os.environ | {"ARIGNOTE_STARTED": "1", "ARIGNOTE_RULE": "auto"}
     variables.pop("PYTHONPATH", None)
     subprocess.run([sys.executable, "-c", code], env=variables, check=True)
+
+
+@pytest.mark.cold
+def test_a_script_that_probes_for_mpi_survives_a_machine_without_it(tmp_path):
+    script = """
+import torch
+for expected in (ImportError, RuntimeError):
+    try:
+        from mpi4py import MPI
+    except expected as error:
+        print(str(error).splitlines()[0])
+"""
+    variables = os.environ | {"MPI4PY_LIBMPI": str(tmp_path / "libmpi.so")}
+    variables.pop("MPI4PY_MPIABI", None)
+    output = subprocess.check_output([sys.executable, "-c", script], env=variables, text=True)
+    assert output.splitlines() == ["cannot load MPI library"] * 2
