@@ -1,5 +1,6 @@
 """Imports and native libraries find a copied file by the path that it has on the local host."""
 
+import json
 from importlib.util import find_spec
 
 import pytest
@@ -73,6 +74,23 @@ tables = [
 assert all(table.to_pydict() == {"x": [1, 2]} for table in tables)
 assert cv2.imread(str(data / "image.png")).shape == (2, 2, 3)
 assert cv2.imread(str(data / "missing.png")) is None
+"""
+    site.run(script, arguments=[str(disk)])
+
+
+def test_tokenizers_are_redirected_to_the_copy(site, disk):
+    if not find_spec("tokenizers"):
+        pytest.skip("needs tokenizers")
+    imitation = "class SentencePieceProcessor:\n    def LoadFromFile(self, arg): return read(arg)"
+    put(site.project, {"sentencepiece.py": NATIVE_READ + imitation})
+    model = {"type": "WordLevel", "vocab": {"word": 0}, "unk_token": "word"}
+    put(disk, {"tokenizer.json": json.dumps({"model": model}), "spiece.model": "pieces"})
+    script = """
+from sentencepiece import SentencePieceProcessor
+from tokenizers import Tokenizer
+tokenizer = Tokenizer.from_file("../only here/tokenizer.json")
+assert tokenizer.from_file(path="../only here/tokenizer.json").get_vocab() == {"word": 0}
+assert SentencePieceProcessor().LoadFromFile("../only here/spiece.model") == b"pieces"
 """
     site.run(script, arguments=[str(disk)])
 

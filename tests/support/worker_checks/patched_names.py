@@ -36,6 +36,7 @@ PLACES = {
     "ShardingPropagator": [f"{DIST}.tensor:DTensor._op_dispatcher.sharding_propagator"],
     "GenerationMixin": ["transformers:GenerationMixin"],
     "Trainer.train": ["transformers:Trainer"],
+    "Tokenizer": ["tokenizers:Tokenizer"],
     "TrainerState": ["transformers:TrainerState"],
     "accelerate": ["accelerate.utils.launch", "accelerate.commands.config.config_args"],
     "AcceleratedScheduler": ["accelerate.scheduler:AcceleratedScheduler"],
@@ -68,6 +69,7 @@ PLACES = {
 ELSEWHERE = {"BaseTrainer", "Model", "ultralytics", "TrlParser"}
 """Only the environments of `make test-programs` have these owners."""
 ELSEWHERE |= {"cv2", "File", "SoundFile", "torchaudio", "pyarrow", "ParquetFile", "*Batch*Reader"}
+ELSEWHERE |= {"SentencePieceProcessor"}
 # Torch 2.13 has no such wait yet.
 ABSENT = set() if hasattr(FSDPModule, "finalize_backward") else {"wait_for_gradient_reduction"}
 

@@ -92,6 +92,8 @@ REASONS: dict[str, dict[str, str]] = {
         "cv2": "imread",
         "pyarrow": "memory_map read_table",
         "torchaudio": "load",
+        "Tokenizer": "from_file",
+        "SentencePieceProcessor": "LoadFromFile",
         **dict.fromkeys(("File", "ParquetFile", "*Batch*Reader", "SoundFile"), "__init__"),
     },
     "Report environment variables that are missing on a remote host": {"_Environ": "__class__"},

@@ -10,6 +10,7 @@ import os
 import posix
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial, wraps
 from typing import Any
 
@@ -24,10 +25,12 @@ _READERS = {
     "pyarrow": {"memory_map": "path"},
     "pyarrow.ipc": {"RecordBatchFileReader": "source", "RecordBatchStreamReader": "source"},
     "pyarrow.parquet": {"ParquetFile": "source", "read_table": "source"},
+    "sentencepiece": {"SentencePieceProcessor.LoadFromFile": "filename"},
     "soundfile": {"SoundFile": "file"},
+    "tokenizers": {"Tokenizer.from_file": "path"},
     "torchaudio": {"load": "uri"},
 }
-"""The functions and classes whose first parameter is a file, and the name of that parameter."""
+"""The functions, classes and methods whose first parameter is a file, and its name."""
 
 
 def install() -> None:
@@ -38,13 +41,21 @@ def install() -> None:
 
 def _patch(module_name: str) -> None:
     module = sys.modules[module_name]
-    for name, parameter in _READERS[module_name].items():
+    for target, parameter in _READERS[module_name].items():
+        name, _, method = target.partition(".")
         reader: Any = vars(module).get(name)
         if isinstance(reader, type):
-            initialize = _redirected(parameter, 1, reader.__init__)  # type: ignore[misc]
-            registry.replace(reader, "__init__", initialize)
+            _patch_method(reader, method or "__init__", parameter)
         elif reader is not None:
             replace(module, name, partial(_redirected, parameter, 0))
+
+
+def _patch_method(owner: type, name: str, parameter: str) -> None:
+    # Another version of the library may not have the method, or its class may be immutable.
+    with suppress(AttributeError, TypeError):
+        is_static = isinstance(vars(owner).get(name), staticmethod)
+        read = _redirected(parameter, 0 if is_static else 1, getattr(owner, name))
+        registry.replace(owner, name, staticmethod(read) if is_static else read)
 
 
 def _redirected(parameter: str, position: int, original: Callable[..., Any]) -> Callable[..., Any]:
