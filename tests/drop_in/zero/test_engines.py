@@ -195,7 +195,7 @@ def test_unequal_hosts_save_all_master_weights_of_stage_0(cli):
     """DeepSpeed 0.17 partitions them under bf16, and we leave that to all workers."""
     case = "resumes,stage=0,dtype=bf16,steps={}"
     cases = [case.format("2,save=two"), case.format("4,load=two"), case.format(4)]
-    _, resumed, straight = run(cli, "aab", EXACT, cases, version="0.17")[0].values()
+    _, resumed, straight = run(cli, "aab", EXACT, cases, version="oldest")[0].values()
     assert (cli.folder / "two/writers").read_text() == "www"
     assert torch.equal(resumed["weights"], straight["weights"])
 
@@ -244,7 +244,7 @@ def test_every_key_that_is_listed_as_supported_trains(cli, version):
 @has_old
 def test_the_lists_cover_the_oldest_supported_release(cli):
     cases = ["every_key_that_deepspeed_reads_is_listed", "ignored_keys_are_accepted"]
-    run(cli, "ab", EXACT, cases, program="config_keys.py", version="0.17")
+    run(cli, "ab", EXACT, cases, program="config_keys.py", version="oldest")
 
 
 @slow

@@ -37,8 +37,8 @@ def test_each_host_learns_from_the_other(cli, version):
     ]
     _, said = run_cases(cli, "aabb", "bsp/trickle", cases, version=version)
     assert "learning rate" not in said
-    # With DeepSpeed 0.17, some engines stay alive after `destroy`.
-    assert "second DeepSpeed engine" not in said or version == "0.17"
+    # With the oldest DeepSpeed, some engines stay alive after `destroy`.
+    assert "second DeepSpeed engine" not in said or version == "oldest"
 
 
 @slow

@@ -14,8 +14,10 @@ PROGRAMS = Path(__file__).parents[1] / "worker_checks/zero"
 NEWEST, OLD = Path(sys.prefix, "deepspeed"), Path(sys.prefix, "old-deepspeed")
 has_newest = pytest.mark.skipif(not NEWEST.exists(), reason="`make setup` installs DeepSpeed")
 NEEDS_DEEPSPEED = [has_newest, pytest.mark.timeout(2000)]
-has_old = pytest.mark.skipif(not OLD.exists(), reason="`make test-all` installs DeepSpeed 0.17")
-VERSIONS = ["newest", pytest.param("0.17", marks=has_old)]
+has_old = pytest.mark.skipif(
+    not OLD.exists(), reason="`make test-all` installs the oldest DeepSpeed"
+)
+VERSIONS = ["newest", pytest.param("oldest", marks=has_old)]
 
 
 def path_for(cli, version="newest"):
