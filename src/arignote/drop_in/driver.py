@@ -19,6 +19,7 @@ from torch import Tensor
 from arignote.base import accelerator, internals, rule_names
 from arignote.base.errors import UserError
 from arignote.base.internals import reducer
+from arignote.base.rule_names import rule_option
 from arignote.comm import waiting
 from arignote.drop_in.auto import trial
 from arignote.drop_in.auto.eligibility import Watch
@@ -30,7 +31,7 @@ from arignote.drop_in.qsgd.route import Route
 from arignote.drop_in.qsgd.timer import Timer
 from arignote.drop_in.speedup.estimate import Remedies
 from arignote.drop_in.speedup.step_timer import Source, meter
-from arignote.drop_in.unsupported import rule_option, stop
+from arignote.drop_in.unsupported import stop
 
 
 def given_bits() -> int | None:

@@ -10,8 +10,7 @@ from torch.nn import SyncBatchNorm
 
 from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.base.errors import UserError
-from arignote.base.rule_names import has_our_launcher as has_our_launcher
-from arignote.base.rule_names import rule_option as rule_option
+from arignote.base.rule_names import rule_option
 
 
 class Obstacle(NamedTuple):

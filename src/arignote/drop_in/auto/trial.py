@@ -41,6 +41,7 @@ from torch import Tensor
 from arignote.base import accelerator, failure, internals, rule_names, step_numbers, wording
 from arignote.base.internals.ddp import Collective
 from arignote.base.log import logger
+from arignote.base.rule_names import rule_option
 from arignote.comm.link_rate import measure_at_best
 from arignote.comm.notes import Notes, Topic
 from arignote.comm.waiting import say
@@ -57,7 +58,6 @@ from arignote.drop_in.qsgd.report import QsgdReporter
 from arignote.drop_in.qsgd.step import MeasuredLink, Timing
 from arignote.drop_in.qsgd.timer import Timer
 from arignote.drop_in.tracking import collectives
-from arignote.drop_in.unsupported import rule_option
 from arignote.session.process import process
 
 _MOST_PASSES = 256

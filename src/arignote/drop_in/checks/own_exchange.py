@@ -24,9 +24,10 @@ from torch.optim import Optimizer
 from arignote.base import control, rule_names, weight_marks, wording
 from arignote.base.internals.ddp import Collective
 from arignote.base.internals.fsdp import is_creating_state
+from arignote.base.rule_names import rule_option
 from arignote.comm.waiting import say
 from arignote.drop_in.checks.payloads import payload_of
-from arignote.drop_in.unsupported import rule_option, sharding
+from arignote.drop_in.unsupported import sharding
 from arignote.session.record import of_process
 
 _NEARLY_ALL = 0.9

@@ -14,14 +14,10 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from arignote.base import control, env_vars, wording
+from arignote.base.rule_names import has_our_launcher, rule_option
 from arignote.comm.waiting import say
 from arignote.drop_in.checks.own_exchange import own_exchange
-from arignote.drop_in.unsupported import (
-    equal_weights_rule,
-    has_our_launcher,
-    refuse,
-    rule_option,
-)
+from arignote.drop_in.unsupported import equal_weights_rule, refuse
 from arignote.session import no_exchange_warning
 from arignote.session.record import Verdict, of_process, verdict
 

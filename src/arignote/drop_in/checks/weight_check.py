@@ -26,11 +26,11 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from arignote.base import accelerator, env_vars, internals, wording
 from arignote.base.accelerator import Reading
+from arignote.base.rule_names import rule_option
 from arignote.base.step_numbers import step_number
 from arignote.comm.base import Communicator
 from arignote.comm.notes import Notes, Topic
 from arignote.comm.waiting import say
-from arignote.drop_in.unsupported import rule_option
 from arignote.replica.base import real
 from arignote.replica.probe import can_sample, sample
 from arignote.session.process import process

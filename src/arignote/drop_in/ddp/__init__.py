@@ -27,7 +27,13 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.base.internals import ddp as internals
 from arignote.base.internals.sizes import patches_of_calls
-from arignote.base.rule_names import EXCHANGE_VARIABLE, RULE_VARIABLE, is_qsgd
+from arignote.base.rule_names import (
+    EXCHANGE_VARIABLE,
+    RULE_VARIABLE,
+    has_our_launcher,
+    is_qsgd,
+    rule_option,
+)
 from arignote.comm.connect_mode import is_forwarding_asked, keep_on_loopback
 from arignote.comm.master_port import store_patch
 from arignote.drop_in import precompile
@@ -35,7 +41,7 @@ from arignote.drop_in.checks import same_batches, unused_rule
 from arignote.drop_in.ddp import lightning_sigterm, patches, with_qsgd
 from arignote.drop_in.frameworks import accelerate, lightning, resuming, ultralytics
 from arignote.drop_in.groups import backend_name, isolated_hosts, own_address, process_group
-from arignote.drop_in.unsupported import has_our_launcher, refuse_fsdp1, rule_option, stop
+from arignote.drop_in.unsupported import refuse_fsdp1, stop
 from arignote.session.no_exchange_warning import at_normal_exit
 from arignote.session.record import of_process
 

@@ -8,10 +8,11 @@ from typing import Any
 from torch import nn
 
 from arignote.base import rule_names
+from arignote.base.rule_names import rule_option
 from arignote.config.exchange_spec import exchange_spec
 from arignote.config.rule_spec import RuleSpec
 from arignote.drop_in.groups import process_group
-from arignote.drop_in.unsupported import refuse, rule_option
+from arignote.drop_in.unsupported import refuse
 from arignote.session.entry_point import Advice, Choices
 from arignote.session.session import Session
 from arignote.session.start import start_session

@@ -19,10 +19,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from arignote.base.internals.fsdp import local_tensors
+from arignote.base.rule_names import rule_option
 from arignote.comm.base import Communicator, ScalarsRequest
 from arignote.drop_in.fsdp import hosts
 from arignote.drop_in.fsdp.shards import Shard
-from arignote.drop_in.unsupported import rule_option, stop
+from arignote.drop_in.unsupported import stop
 from arignote.exchange.buffer_mean import all_equal
 from arignote.rules.first_values import broadcast_differing_
 from arignote.session.drift import DriftCheck

@@ -14,6 +14,7 @@ from torch.distributed.device_mesh import init_device_mesh
 
 from arignote.base import failure
 from arignote.base.internals.dtensor import mesh_of
+from arignote.base.rule_names import rule_option
 from arignote.comm.rendezvous import dist
 from arignote.drop_in.ddp import patches
 from arignote.drop_in.frameworks import trainer
@@ -33,7 +34,7 @@ from arignote.drop_in.fsdp.refusals import obstacle_to
 from arignote.drop_in.fsdp.shard_access import shard_access
 from arignote.drop_in.speedup.progress import record_steps
 from arignote.drop_in.tracking.workers import ranks_by_host
-from arignote.drop_in.unsupported import rule_option, sharding
+from arignote.drop_in.unsupported import sharding
 from arignote.rules.trickle import placement
 from arignote.session.record import of_process
 

@@ -18,6 +18,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from arignote.base import internals, wording
 from arignote.base.internals import fsdp as internals_fsdp
+from arignote.base.rule_names import rule_option
 from arignote.drop_in.checks import same_batches, unused_rule
 from arignote.drop_in.fsdp import first_use, hosts, with_qsgd
 from arignote.drop_in.fsdp.loads import loads
@@ -26,7 +27,7 @@ from arignote.drop_in.fsdp.shard_access import shard_access
 from arignote.drop_in.fsdp.steps import ShardedSteps, hosts_differ
 from arignote.drop_in.fsdp.traffic import traffic
 from arignote.drop_in.tracking import optimizers
-from arignote.drop_in.unsupported import equal_weights_rule, is_sharded, refuse, rule_option
+from arignote.drop_in.unsupported import equal_weights_rule, is_sharded, refuse
 from arignote.session.record import of_process
 
 

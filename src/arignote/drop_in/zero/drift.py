@@ -18,9 +18,10 @@ from torch import nn
 from arignote.base import wording
 from arignote.base.accelerator import Reading
 from arignote.base.internals import deepspeed
+from arignote.base.rule_names import rule_option
 from arignote.comm.waiting import say
 from arignote.drop_in.checks.weight_check import Layout, Values, differing
-from arignote.drop_in.unsupported import equal_weights_rule, rule_option, stop
+from arignote.drop_in.unsupported import equal_weights_rule, stop
 from arignote.replica.probe import can_sample, sample
 
 if TYPE_CHECKING:

@@ -18,10 +18,11 @@ import torch.distributed as dist
 
 from arignote.base import failure, rule_names
 from arignote.base.internals import deepspeed
+from arignote.base.rule_names import has_our_launcher, rule_option
 from arignote.comm.waiting import say
 from arignote.drop_in.checks import unused_rule
 from arignote.drop_in.tracking import collectives
-from arignote.drop_in.unsupported import Obstacle, has_our_launcher, refuse, rule_option, stop
+from arignote.drop_in.unsupported import Obstacle, refuse, stop
 from arignote.drop_in.zero import compatibility, hosts, weights
 from arignote.drop_in.zero.masters import unsupported_feature
 from arignote.drop_in.zero.mean import Mean
