@@ -218,6 +218,22 @@ def test_a_missing_neighbor_of_a_copied_file_is_explained(site, disk):
     assert "base" in site.run(script, f"--copy={disk}", arguments=[f"{disk}/a.yaml"])[0]
 
 
+@pytest.mark.parametrize(
+    "load",
+    [
+        "exec(util.spec_from_file_location('hook', path).loader.get_code('hook'))",
+        "runpy.run_path(path)",
+    ],
+    ids=["importlib", "runpy"],
+)
+def test_a_missing_python_file_that_is_loaded_by_its_path_is_explained(site, disk, load):
+    make(disk, {"hook.py": "print('loaded')"})
+    script = f"import runpy, importlib.util as util\npath = '../only here/hook.py'\nrank and {load}"
+    _, err = site.run(script, code=1)
+    assert "hook.py, which exists on the local host. Add --copy" in err
+    assert "loaded" in site.run(script, f"--copy={disk}")[0]
+
+
 def test_no_link_in_the_working_folder_is_followed_for_a_folder_above_it(tmp_path, monkeypatch):
     make(tmp_path, {"private/x": "", "top/project/.arignote/aside/x": ""})
     monkeypatch.chdir(project := tmp_path / "top/project")

@@ -66,7 +66,7 @@ def install() -> None:
     replace(fcntl, "flock", partial(shared_flock, paths()))
     removals.install(paths())
     subprocesses.install()
-    replace(io, "open_code", partial(_located, paths()))
+    replace(io, "open_code", partial(_open_code, paths()))
     imports.install(paths())
     native_readers.install()
 
@@ -87,6 +87,19 @@ def _open(paths: Paths, original: Function) -> Function:
         return original(file, mode, *arguments, **options)
 
     return open
+
+
+def _open_code(paths: Paths, original: Function) -> Function:
+    located = _located(paths, original)
+
+    def open_code(path: Any) -> Any:
+        try:
+            return located(path)
+        except _NOT_FOUND:
+            paths.uses.note_source(paths.located(path))
+            raise
+
+    return open_code
 
 
 def _os_open(paths: Paths, original: Function) -> Function:

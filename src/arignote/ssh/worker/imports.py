@@ -39,7 +39,8 @@ def install(paths: Paths) -> None:
         raise ImportError(path)
 
     def initialize_located(self: SourceFileLoader, fullname: str, path: str) -> None:
-        initialize(self, fullname, located(path))
+        paths.uses.note_source(path := located(path))
+        initialize(self, fullname, path)
 
     sys.path_hooks.insert(0, find_importer)
     # Drop the finders that were cached before this hook was installed, as for a .pth file.

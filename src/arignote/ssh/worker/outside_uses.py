@@ -83,6 +83,18 @@ class OutsideUses:
             if how == MISSES or not is_in_hub:
                 self._report(how, whole)
 
+    def note_source(self, path: Any) -> None:
+        """Report a Python file that the script loads by its path, if this host does not have it.
+
+        `note` ignores Python files, because libraries look for many that are optional.
+        """
+        if isinstance(path, str) and not posix.access(path, os.F_OK):
+            with suppress(OSError, ValueError):
+                whole = os.path.abspath(path)
+                is_ignored = self._is_left_out(os.path.dirname(whole)) or self._is_copied(path)
+                if not (is_ignored or _is_probing(sys._getframe())):
+                    self._report(MISSES, whole)
+
     def note_git(self) -> None:
         """Report a failed lookup of `.git`, which scripts often use to find the project root."""
         if self._has_turn(GIT, "", _BURST) and not _is_probing(sys._getframe()):
