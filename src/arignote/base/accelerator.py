@@ -87,6 +87,11 @@ def use(device: torch.device) -> None:
     torch.cuda.set_device(device)
 
 
+def current_index() -> int:
+    """Return the index of this thread's default accelerator."""
+    return torch.cuda.current_device()
+
+
 def using(device: torch.device) -> AbstractContextManager[object]:
     """Return a context in which `device` is the default accelerator of this thread."""
     return torch.cuda.device(device) if device.type == ACCELERATOR else nullcontext()

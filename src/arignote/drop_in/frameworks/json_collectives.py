@@ -15,6 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from arignote.base import accelerator
 from arignote.base.internals.sizes import device_for_objects
 
 
@@ -42,7 +43,7 @@ def _begin() -> torch.device:
     """Wait for the other workers and their files, and return the device for the exchange."""
     device = torch.device(device_for_objects())
     # Without `device_ids`, PyTorch warns that it has to guess the GPU.
-    dist.barrier(device_ids=[torch.cuda.current_device()] if device.type == "cuda" else None)
+    dist.barrier(device_ids=[accelerator.current_index()] if accelerator.is_gpu(device) else None)
     return device
 
 
