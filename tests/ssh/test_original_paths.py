@@ -48,6 +48,21 @@ assert pickle.loads(pickle.dumps(torchaudio.load))(path) == b"sound"
     site.run(script, arguments=[str(disk)])
 
 
+def test_a_native_writer_is_not_redirected_and_a_reader_uploads_no_neighbor(site, disk):
+    imitation = "class File:\n    def __init__(self, name, mode='r'): self.name = name"
+    put(site.project, {"h5py.py": imitation})
+    put(disk, {"train/sample": "sound", "train_labels": "NOT FOR OTHER HOSTS"})
+    script = """
+import h5py
+path, neighbor = "../only here/train/sample", "../only here/train_labels"
+assert (h5py.File(path, "r").name != path) == bool(rank)
+assert h5py.File(path, "w").name == h5py.File(path, mode="r+").name == path
+assert h5py.File(neighbor).name == neighbor
+"""
+    site.run(script, arguments=[str(disk / "train")])
+    assert b"NOT FOR OTHER HOSTS" not in site.traces_on()
+
+
 def test_pyarrow_and_opencv_are_redirected_to_the_copy(site, disk):
     # Importing OpenCV here would change this process's environment variables.
     if not find_spec("cv2"):

@@ -62,6 +62,10 @@ def _redirected(parameter: str, position: int, original: Callable[..., Any]) -> 
     @wraps(original)
     def read(*arguments: Any, **options: Any) -> Any:
         given = list(arguments)
+        # The classes and `memory_map` can also write, and they take the mode after the file.
+        mode = options.get("mode", next(iter(given[position + 1 :]), None))
+        if isinstance(mode, str) and mode not in ("r", "rb"):
+            return original(*arguments, **options)
         if len(given) > position:
             given[position] = _readable(given[position])
         elif parameter in options:
@@ -76,4 +80,6 @@ def _readable(file: Any) -> Any:
     if not isinstance(file, str | os.PathLike) or posix.access(file, os.F_OK):
         return file
     # The patched `exists` also downloads the file, or reports it so that we can suggest `--copy`.
-    return copy if os.path.exists(copy := paths().located(file)) else file
+    # It must not upload a neighbor of a path argument, which the user has not agreed to.
+    with paths().for_program():
+        return copy if os.path.exists(copy := paths().located(file)) else file
