@@ -78,6 +78,11 @@ def test_the_suggested_command_keeps_the_options_and_their_paths(site, root):
     ]
 
 
+def test_the_suggested_command_stays_a_dry_run(site, root):
+    options, _ = suggested_command(site.run("", "--dry-run", "--copy=..", code=2)[1])
+    assert "--dry-run" in options
+
+
 @pytest.mark.parametrize(
     ("script", "copied"),
     [

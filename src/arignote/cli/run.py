@@ -155,7 +155,9 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         is_checked = not (needs_ssh or dry_run)
         is_over_ssh = _lacks_mpi(settings, words, variables) if is_checked else bool(needs_ssh)
     if is_over_ssh:
-        job = ssh_job(settings, words, variables, given, _typed_options(given))
+        job = ssh_job(
+            settings, words, variables, given, _typed_options(given | {"dry_run": dry_run})
+        )
         # If the GPU counts determine the number of workers, the workers validate the shares.
         check_shares(given["shares"], settings, knows_workers=job.has_total or not job.counted)
         if dry_run:
