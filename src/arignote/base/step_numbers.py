@@ -7,6 +7,8 @@ of their collectives.
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 _earlier_steps = _earlier_passes = 0
 
 
@@ -14,6 +16,7 @@ def continue_after(steps: int, passes: int) -> None:
     """Record how many steps and synchronizing backward passes ran before the rule started."""
     global _earlier_steps, _earlier_passes
     _earlier_steps, _earlier_passes = steps, passes
+    step_name.cache_clear()
 
 
 def step_number(step: int) -> int:
@@ -21,9 +24,10 @@ def step_number(step: int) -> int:
     return _earlier_steps + step
 
 
+@lru_cache(maxsize=2)  # Each step names itself several times, and Python calls slow it down.
 def step_name(step: int) -> str:
     """Return the name of the rule's `step` for a message, such as "step 17"."""
-    return f"step {step_number(step)}"
+    return f"step {_earlier_steps + step}"
 
 
 def pass_count(passes: int) -> int:
