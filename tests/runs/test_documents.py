@@ -412,8 +412,9 @@ def test_the_documents_are_no_diary() -> None:
     for file in files:
         assert not re.search(DATE, file.name), file
         if file.suffix in (".md", ".py", ".txt", ".json", ".jsonl"):
-            # That page names the commit that wrote each stored format.
-            patterns = (DATE, DIARY) if file == ROOT / "docs/formats.md" else (DATE, DIARY, HASH)
+            # These pages name the commits of the stored formats and of third-party programs.
+            names_commits = file in (ROOT / "docs/formats.md", ROOT / "docs/programs.md")
+            patterns = (DATE, DIARY) if names_commits else (DATE, DIARY, HASH)
             found = [match[0] for p in patterns for match in re.finditer(p, file.read_text())]
             assert found == [], file
 
