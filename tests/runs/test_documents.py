@@ -37,7 +37,7 @@ MOVED = [page for page in ROOT.glob("docs/**/*.md") if "This page has moved to" 
 """These only keep an address."""
 PAGES = [ROOT / "README.md", *sorted({*(ROOT / "docs").glob("*.md")} - {*MOVED})]
 BENCHMARK_PAGES = sorted({*(ROOT / "docs/benchmarks").glob("*.md")} - {*MOVED})
-RECIPES = sorted((ROOT / "docs/recipes").glob("*.md"))
+RECIPES = sorted({*(ROOT / "docs/recipes").glob("*.md")} - {*MOVED})
 DEVELOPMENT_PAGES = sorted((ROOT / "docs/development").glob("*.md"))
 BESIDE_THE_CODE = "ARCHITECTURE.md", "CONTRIBUTING.md", "tests/README.md", "benchmarks/README.md"
 ALL_PAGES = [*PAGES, *RECIPES, *BENCHMARK_PAGES, *DEVELOPMENT_PAGES, *MOVED]

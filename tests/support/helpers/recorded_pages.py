@@ -109,8 +109,8 @@ SCENES = {
     "docs/recipes/sooner.md": Scene(
         **_FAR_ABOVE, shown=rf"arignote: (the estimated speedup|{_BATCH})|\{{'train_runtime'"
     ),
-    "docs/recipes/restart.md": Scene(_DIES + TRAINER, shown=_WITHOUT_GAIN),
-    "docs/recipes/unlike-gpus.md": Scene(
+    "docs/restarts.md": Scene(_DIES + TRAINER, shown=_WITHOUT_GAIN),
+    "docs/shares.md": Scene(
         rate="1gbit", load=_HALF_SPEED, shown=f"(?!.*({_CHOICE}|{_BATCH}))({_OWN_LINES})"
     ),
     "docs/recipes/rented-machine.md": Scene(
