@@ -41,7 +41,7 @@ RECIPES = sorted({*(ROOT / "docs/recipes").glob("*.md")} - {*MOVED})
 DEVELOPMENT_PAGES = sorted((ROOT / "docs/development").glob("*.md"))
 BESIDE_THE_CODE = "ARCHITECTURE.md", "CONTRIBUTING.md", "tests/README.md", "benchmarks/README.md"
 ALL_PAGES = [*PAGES, *RECIPES, *BENCHMARK_PAGES, *DEVELOPMENT_PAGES, *MOVED]
-ALL_PAGES += map(ROOT.joinpath, BESIDE_THE_CODE)
+ALL_PAGES += map(ROOT.joinpath, (*BESIDE_THE_CODE, "SECURITY.md"))
 OWN_LOOP = ROOT / "docs/own-loop.md"
 EXAMPLE = "examples/plain_loop.py"
 
