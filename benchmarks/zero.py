@@ -151,7 +151,7 @@ def plain_step(text: str, job: str, results: Path) -> None:
 def table(results: Path) -> None:
     """Print the results in Markdown. Each ratio is the median over the interleaved rounds."""
     rows = [json.loads(line) for line in results.read_text().splitlines()]
-    speeds = "speedup over one machine", "fraction of baseline throughput"
+    speeds = "throughput relative to one machine", "fraction of baseline throughput"
     sizes = "sent per step (MB)", "peak memory (MB)"
     echo_headings("job", "bandwidth (Mbit/s)", "setup", "step time (s)", *speeds, *sizes, "loss")
     for job, title in JOBS.items():
