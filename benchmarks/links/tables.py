@@ -344,8 +344,7 @@ def jobs(_: Results) -> str:
 
     rows = [row(name, ratio, 1, advice_for(name, ratio)) for name, ratio in GPU_RATIOS.items()]
     advice = (
-        "The speedup is at most 1.25, even if you "
-        "[give the faster GPU more samples](shares.md)."
+        "The speedup is at most 1.25, even if you [give the faster GPU more samples](shares.md)."
     )
     pair = "ResNet-50, RTX 4090 plus a GPU a quarter as fast"
     rows.append(row(pair, GPU_RATIOS["ResNet-50, RTX 4090"], 0.25, advice))
