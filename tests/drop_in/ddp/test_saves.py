@@ -41,7 +41,7 @@ SAVE = r"a checkpoint save \(train.py:1[57]\).*validation losses .* all-reduced 
         ("2 1 barrier", SAVE),
         ("5 1", SAVE),
         ("2 1 async", SAVE),
-        ("2 0 alone", "at barrier .* when to save a checkpoint"),
+        ("2 0 alone", "at barrier .* on its own to save a checkpoint"),
     ],
 )
 def test_the_error_names_the_save(cli, arguments, words):
