@@ -51,6 +51,11 @@ def test_scripts_that_go_on_and_what_they_are_told(cli):
     assert "overwrit" not in told
 
 
+def test_the_deadlock_check_does_not_hide_an_awaited_update(cli):
+    name = "an_update_that_arrives_during_the_deadlock_check"
+    run_workers(cli, 2, SCRIPT, name, ARIGNOTE_RULE="bsp")
+
+
 @pytest.mark.slow
 def test_three_workers_over_mpi_go_on(mpi_cli):
     names = (*GO_ON, "late_skip", "uneven_end_without_a_round")

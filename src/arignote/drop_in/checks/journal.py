@@ -76,6 +76,7 @@ class Journal:
         self._steps: list[StepEntry] = []
         self._sent_at = time.monotonic()
         self._told: tuple[Position, str] | None = None
+        self._awaited: Worker | None = None
 
     def advance(self, *, passes: int = 0, collectives: int = 0) -> None:
         """Add to this worker's counts of backward passes and collectives."""
@@ -109,6 +110,10 @@ class Journal:
         """Apply the progress updates that have arrived from other workers."""
         self.notes.poll()
         for peer in self.peers:
+            # A long wait calls this method too (`Progress.while_waiting`). If that call took the
+            # awaited update, the wait would continue until another one came, which may be never.
+            if peer is self._awaited:
+                continue
             while note := self.notes.take(peer.rank):
                 position, peer.doing, peer.last_save, steps = note.value
                 peer.position = Position(*position)
@@ -117,5 +122,9 @@ class Journal:
 
     def wait_for(self, peer: Worker, what: str) -> None:
         """Block until the next progress update from `peer` arrives, and apply it."""
-        self.notes.wait(peer.rank, what)
+        self._awaited = peer
+        try:
+            self.notes.wait(peer.rank, what)
+        finally:
+            self._awaited = None
         self.read()

@@ -18,6 +18,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
+from arignote.comm import diagnosis
+from arignote.drop_in.tracking import collectives
 from arignote.rules import bulk
 
 TIMEOUT_SECONDS = float(os.environ.get("TIMEOUT_SECONDS", "280"))
@@ -253,6 +255,29 @@ def wait_for_file(name):
     while not Path(name).exists():
         assert time.monotonic() < deadline, name
         time.sleep(0.05)
+
+
+def an_update_that_arrives_during_the_deadlock_check():
+    """Worker 1 has skipped a step, and waits for the only update that worker 0 will send."""
+
+    def pause_until_it_arrives(*_):
+        Path("waiting").touch()
+        while not collectives.progress._journal.notes.poll():
+            time.sleep(0.01)
+        diagnosis.observers.remove(pause_until_it_arrives)
+        collectives.progress.while_waiting("a step", time.monotonic())
+
+    model, optimizer = start(LOCAL_SGD)
+    train(model, optimizer, 2)
+    dist.barrier()
+    backward(model)
+    if rank == 0:
+        optimizer.step()
+        wait_for_file("waiting")
+    else:
+        diagnosis.observers.insert(0, pause_until_it_arrives)
+    train(model, optimizer, 1)
+    assert workers_agree(model)
 
 
 def unequal_rates():
