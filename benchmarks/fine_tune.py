@@ -29,7 +29,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import (  # noqa:
 
 BATCH, TOKENS, LEARNING_RATE = 2, 64, 1e-4
 ROWS, HELD_OUT = 960, 32
-"""The rows of 60 steps, and those that give the final loss."""
+"""The training rows, which are enough for 60 steps, and the rows that give the final loss."""
 TURN_STEPS = 4
 
 

@@ -40,13 +40,15 @@ from links.launch import OWN_MACHINE, TIMED_LINES
 from links.tables import spread
 from unchanged_script import NETLAB, echo_headings, echo_row
 
+from arignote import __version__
 from arignote.base.topology import processor_name
 
 HERE = Path(__file__).resolve()
 RESULTS = HERE.parents[1] / "docs/benchmarks/same-job.jsonl"
-RATE, STEPS, ACCUMULATION = "100mbit", 60, 8
+RATE, STEPS, ACCUMULATION = "200mbit", 20, 8
+"""On the measured machine, this bandwidth gives a communication-to-computation ratio of about 4."""
 DDP_STEPS = 4
-"""Plain DDP would take over half an hour, so its time is extrapolated from this many steps."""
+"""Plain DDP is so slow that its time is extrapolated from this many steps."""
 TITLES = {
     "alone": "one idle machine",
     "limit": "no-communication baseline",
@@ -55,11 +57,11 @@ TITLES = {
     "ddp": "DDP (calculated)",
 }
 PLAN = (
-    *("limit/1", "auto/1", "alone/1"),
-    *("auto/2", "limit/2", "fp16/2"),
-    *("limit/3", "auto/3", "ddp/3"),
+    *("limit/1", "auto/1", "alone/1", "fp16/1"),
+    *("alone/2", "auto/2", "limit/2", "fp16/2"),
+    *("fp16/3", "limit/3", "auto/3", "alone/3", "ddp/3"),
 )
-"""Each run is compared with the no-communication baseline ("limit") of its round."""
+"""Each run is compared with the single machine and the no-communication baseline of its round."""
 TURN_STEPS, LEAD_TURNS, TURNS = 4, 3, 4
 """In its first turns, `auto` switches to `trickle`, which chooses its options. The first step of a
 turn does not count, because no message is on its way after a pause."""
@@ -137,6 +139,7 @@ def whole_command(job: str, data: Path, python: str) -> Result:
     first = workers_in(output)[0]
     ends = [round(reading[0] - launched, 2) for reading in first["readings"][::3]]
     return {
+        "version": __version__,
         "commit": f"g{commit}",
         "processor": processor_name(),
         "seconds": round(ended - launched, 1),

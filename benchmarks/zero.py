@@ -98,11 +98,16 @@ def main() -> None:
     """Benchmark DeepSpeed training, or print the table of results."""
 
 
-def side(text: str, results: Path, place: Place, *numbers: int, **options: Any) -> Any:
-    """Run one setup with `numbers` as script arguments, and append its result to `results`."""
+def script_for(text: str, *arguments: object) -> list[str]:
+    """Download distilgpt2, and return the training script with its arguments."""
     files = ["*.json", "*.txt", "*.safetensors"]
     model = snapshot_download("distilbert/distilgpt2", allow_patterns=files)
-    script = [str(SCRIPT), model, os.path.realpath(text), place.job, *map(str, numbers)]
+    return [str(SCRIPT), model, os.path.realpath(text), *map(str, arguments)]
+
+
+def side(text: str, results: Path, place: Place, *numbers: int, **options: Any) -> Any:
+    """Run one setup with `numbers` as script arguments, and append its result to `results`."""
+    script = script_for(text, place.job, *numbers)
     found = place._asdict() | {"mbit": (*numbers, FAST_MBIT)[1]}
     found |= run(script, 1 if place.side == "alone" else 2, **options)
     with results.open("a") as file:

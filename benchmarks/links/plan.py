@@ -28,14 +28,16 @@ class Task:
     learning_rate: float
     weights: int
     step_seconds: float
-    """The approximate step time on one 2 GHz Xeon core, used to convert R into a bandwidth."""
+    """The step time on the machine that measured the task, used to convert R into a bandwidth."""
     bucket_share: float
     """The part of the gradients that fills a bucket; 0 leaves DDP's default."""
+    decays: bool = True
+    """Whether the learning rate falls to zero after its warm-up, or stays constant."""
 
 
 # The learning rates are conventions: nanoGPT's for characters, about 0.1 for 256 images, and a
 # usual one for fine-tuning. A bucket is the same part of the model as DDP's 25 MB are of GPT-2 and
-# ResNet-50. The GPT's steps keep one machine busy for five minutes.
+# ResNet-50.
 GPT = Task("gpt", 8, 660, 1e-3, 1_829_441, 0.32, 25 / 498)
 CNN = Task("cnn", 48, 400, 0.04, 1_886_122, 0.3, 25 / 102)
 DISTILGPT2 = Task("distilgpt2", 2, 40, 1e-4, 81_912_576, 1.7, 0)
@@ -43,6 +45,10 @@ SHORT_GPT = replace(GPT, steps=495)
 """A shorter run, whose loss is used to convert a loss difference into extra steps."""
 HASTY = tuple(replace(one, learning_rate=4 * one.learning_rate) for one in (CNN, DISTILGPT2))
 """These tasks have four times the learning rate."""
+CONSTANT_GPT = replace(GPT, decays=False)
+TIMED_GPT = replace(GPT, step_seconds=0.13)
+"""The task of all runs whose speed is compared. On another machine, set this step time to the
+result of `sizes/gpt`, which keeps R the same."""
 
 SEEDS = (0, 1, 2)
 CURVE_ROUNDS = {0.2: 7, 1: 7, 3: 5, 10: 5, 30: 5, 100: 5}
@@ -79,10 +85,10 @@ IN_TURNS = "turns"
 """The method name of a throughput run, which interleaves all of `CURVE_METHODS`."""
 CURVE_METHODS = (COPY, *OF_TORCH, *RULES)
 
-WHOLE_GPT = replace(GPT, steps=330)
-SMALL_BATCH_GPT = replace(GPT, batch=GPT.batch // 2)
+WHOLE_GPT = replace(TIMED_GPT, steps=330)
+SMALL_BATCH_GPT = replace(TIMED_GPT, batch=GPT.batch // 2)
 """With this task, two hosts take the same steps that `HALF` takes with `WHOLE_GPT`."""
-WHOLE_RATIO = 3
+WHOLE_RATIO = 4
 """The R of the end-to-end runs. On a slower link, DDP's runs would take hours."""
 CHECKPOINT_STEPS = 10
 """This divides the steps, so that the last checkpoint has the final weights."""
@@ -96,6 +102,8 @@ CANDIDATES = {
 """The PowerSGD settings to try. The first to reach DDP's loss wins, or else the lowest loss."""
 TUNED = "powersgd:rank=16,warm_up=2"
 """The winner of the trial."""
+TRIAL_GPT, TRIAL_RATIO = replace(GPT, steps=330), 3
+"""The trial ran on a slower machine, where these settings also gave an R of about 4."""
 
 PARTS = "sizes", "curve", "whole", "trial", "loss", "more"
 SIZES, CURVE, WHOLE, TRIAL, LOSS, MORE = PARTS
@@ -122,6 +130,7 @@ class Run:
             self.task.name
             + ("-hasty" if self.task in HASTY else "")
             + ("-short" if self.task == SHORT_GPT else "")
+            + ("" if self.task.decays else "-constant")
         )
         task += "-small-batch" if self.task == SMALL_BATCH_GPT else ""
         method = self.method + (f"-of-{self.workers}" if self.workers != 2 else "")
@@ -153,23 +162,19 @@ def whole_run(method: str, seed: int) -> Run:
 
 
 def small_batch_runs(seed: int) -> tuple[Run, Run]:
-    """Return a single-machine control run and the matching two-host run with a small batch."""
-    control = replace(whole_run(HALF, seed), rounds=2)
-    return control, Run(WHOLE, SMALL_BATCH_GPT, AUTO, WHOLE_RATIO, seed)
+    """Return the single-machine run and the two-host run with half the global batch size."""
+    return whole_run(HALF, seed), Run(WHOLE, SMALL_BATCH_GPT, AUTO, WHOLE_RATIO, seed)
 
 
 def runs() -> list[Run]:
     """Return all planned runs in order. Runs whose times are compared are adjacent."""
-    found = [Run(SIZES, task, HALF) for task in (GPT, CNN, DISTILGPT2)]
-    for task in GPT, CNN:
-        found += [Run(CURVE, task, IN_TURNS, r, rounds=n) for r, n in CURVE_ROUNDS.items()]
+    found = [Run(SIZES, task, HALF) for task in (TIMED_GPT, CNN, DISTILGPT2)]
+    found += [Run(CURVE, TIMED_GPT, IN_TURNS, r, rounds=n) for r, n in CURVE_ROUNDS.items()]
     # DDP comes first, because it sets the target of its seed.
     for seed in SEEDS:
-        found += [
-            whole_run(method, seed) for method in (DDP, FP16, TUNED, ONE, AUTO, HALF) if method
-        ]
-    found += [run for seed in SEEDS for run in small_batch_runs(seed)]
-    found += [Run(TRIAL, WHOLE_GPT, method, WHOLE_RATIO) for method in CANDIDATES]
+        found += [whole_run(method, seed) for method in (DDP, FP16, TUNED, ONE, AUTO)]
+        found += small_batch_runs(seed)
+    found += [Run(TRIAL, TRIAL_GPT, method, TRIAL_RATIO) for method in CANDIDATES]
     dense, fp16 = (CHOSEN[2], LOOPBACK), (FP16, LOOPBACK)
     for part, tasks, methods in (
         (
@@ -177,7 +182,7 @@ def runs() -> list[Run]:
             [GPT],
             [(DDP, LOOPBACK), (AUTO, NEAR), dense, (AUTO, FARTHEST), (SPARSE[0], LOOPBACK)],
         ),
-        (LOSS, [CNN, DISTILGPT2, *HASTY], [(DDP, LOOPBACK), dense]),
+        (LOSS, [CONSTANT_GPT, CNN, DISTILGPT2, *HASTY], [(DDP, LOOPBACK), dense]),
         (LOSS, [GPT, CNN, DISTILGPT2, HASTY[1]], [(FEWEST_BITS, FAST)]),
         (MORE, [GPT], [fp16]),
         (MORE, [CNN, DISTILGPT2], [(AUTO, NEAR), fp16]),

@@ -4,8 +4,8 @@
 
 RUN has the settings of a `plan.Run` as JSON. A seed fixes the first weights and the samples of each
 step, for any number of workers. The learning rate rises during the first twentieth of the steps,
-and then falls to 0 in a line. Worker 0 validates its own weights, or only saves them if the whole
-command is timed. Each worker writes its result to FOLDER/RANK.json.
+and then falls linearly to 0, unless the task keeps it constant. Worker 0 validates its own weights,
+or only saves them if the whole command is timed. Each worker writes its result to FOLDER/RANK.json.
 """
 
 from __future__ import annotations
@@ -233,6 +233,7 @@ class Training:
         )
         self.weights = sum(one.numel() for one in self.job.model.parameters())
         self.wrapper = self.job.model
+        self._decay = float(task.decays)
         self.update_seconds: list[float] = []
         order = torch.randperm(self.job.samples, generator=torch.Generator().manual_seed(run.seed))
         order = order[: task.steps * 2 * task.batch].view(task.steps, 2, task.batch)
@@ -271,7 +272,7 @@ class Training:
         job, count = self.job, len(self._order)
         rise = max(1, count // 20)
         schedule = torch.optim.lr_scheduler.LambdaLR(
-            job.optimizer, lambda step: min((step + 1) / rise, 1 - step / count)
+            job.optimizer, lambda step: min((step + 1) / rise, 1 - self._decay * step / count)
         )
         for batches in self._order:
             job.optimizer.zero_grad()
