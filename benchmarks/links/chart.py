@@ -10,7 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from links import plan
-from links.figures import GPU_RATIOS, TASK_TITLES, Link, Results, links_of
+from links.figures import GPU_RATIOS, Link, Results, links_of
 
 _STYLES = {
     plan.DDP: ("#444444", "s"),
@@ -30,10 +30,10 @@ _LABELS = {
     **{rule: f"Arignote (--rule {rule})" for rule in plan.RULES},
 }
 _X_LABEL = "communication-to-computation ratio R (time to send fp32 gradients / time per step)"
-_Y_LABEL = "speedup of two hosts over one"
+_Y_LABEL = "steady-state speedup of two hosts over one"
 _NOTE = (
     "Emulated hosts on CPUs; startup is excluded. Lines show medians, and bars show ranges.\n"
-    "The one-host baseline runs while the other host is busy, so it is slower than an idle machine."
+    "Arignote's one-time tuning at the start of a run is also excluded."
 )
 
 
@@ -47,7 +47,7 @@ def _draw_task(axes: Axes, links: list[Link], methods: Iterable[str] = _STYLES) 
         axes.plot(ratios, medians, color=color, marker=marker, ms=4, lw=width, label=label)
         axes.vlines(ratios, [*map(min, rounds)], [*map(max, rounds)], color, alpha=0.4)
     axes.axhline(1, color="black", lw=0.7, ls="--")
-    axes.set(title=TASK_TITLES[links[0].run.task.name], xscale="log")
+    axes.set(xscale="log")
     axes.xaxis.set_major_formatter("{x:g}")
     axes.spines[["top", "right"]].set_visible(False)
 
@@ -63,28 +63,23 @@ def _mark_gpu_jobs(axes: Axes) -> None:
 
 
 def draw(results: Results, path: Path) -> None:
-    """Save a speedup chart with one panel per task. Do nothing if there are no results yet."""
-    curves = [links for task in (plan.GPT, plan.CNN) if (links := links_of(results, task))]
-    if not curves:
+    """Save the speedup chart of all methods. Do nothing if there are no results yet."""
+    if not (links := links_of(results)):
         return
     figure = Figure(figsize=(9, 6), layout="constrained")
-    panels, marks = figure.subplots(
-        2, len(curves), sharex="col", sharey="row", squeeze=False, height_ratios=(4, 1)
-    )
-    for axes, below, links in zip(panels, marks, curves, strict=True):
-        _draw_task(axes, links)
-        axes.tick_params(labelbottom=True)
-        axes.set_xlabel(_X_LABEL)
-        _mark_gpu_jobs(below)
-    panels[0].set(ylabel=_Y_LABEL, ylim=(0, None))
-    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=3)
+    axes, below = figure.subplots(2, sharex="col", height_ratios=(4, 1))
+    _draw_task(axes, links)
+    axes.tick_params(labelbottom=True)
+    axes.set(xlabel=_X_LABEL, ylabel=_Y_LABEL, ylim=(0, None))
+    _mark_gpu_jobs(below)
+    figure.legend(*axes.get_legend_handles_labels(), loc="outside upper center", ncols=3)
     figure.supxlabel(_NOTE, fontsize=9)
     figure.savefig(path, dpi=110)
 
 
 def draw_overview(results: Results, path: Path) -> None:
     """Save the README's chart, which compares `auto` with PyTorch's methods on the GPT task."""
-    if not (links := links_of(results, plan.GPT)):
+    if not (links := links_of(results)):
         return
     figure = Figure(figsize=(8, 4.4), layout="constrained")
     axes = figure.subplots()

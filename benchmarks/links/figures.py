@@ -45,9 +45,9 @@ class Link:
         of_both = mean if method == plan.COPY else max
         return [of_both(hosts) for hosts in self.result["methods"][method]["step_seconds"]]
 
-    def over(self, method: str, other: str = plan.COPY) -> list[float]:
+    def over(self, method: str, other: str = plan.HALF) -> list[float]:
         """Return the throughput of `method` relative to `other`, for each round that both ran."""
-        samples = 2 if other == plan.COPY else 1
+        samples = 2 if other == plan.HALF else 1
         pairs = zip(self.seconds(method), self.seconds(other), strict=False)
         return [samples * theirs / own for own, theirs in pairs]
 
@@ -55,7 +55,7 @@ class Link:
     def ratio(self) -> float:
         """The communication-to-computation ratio (R), based on the measured step time."""
         line_seconds = 32e-6 * self.run.task.weights / self.run.mbit
-        return line_seconds / median(self.seconds(plan.COPY))
+        return line_seconds / median(self.seconds(plan.HALF))
 
     @property
     def over_best_of_torch(self) -> list[float]:
@@ -63,10 +63,9 @@ class Link:
         return min((self.over(plan.AUTO, other) for other in plan.OF_TORCH), key=median)
 
 
-def links_of(results: Results, task: Task) -> list[Link]:
-    """Return the throughput measurements of `task` at each bandwidth."""
-    found = results.items()
-    return [Link(run, one) for run, one in found if run.part == plan.CURVE and run.task == task]
+def links_of(results: Results) -> list[Link]:
+    """Return the throughput measurements at each bandwidth."""
+    return [Link(run, one) for run, one in results.items() if run.part == plan.CURVE]
 
 
 class Kind(NamedTuple):
@@ -144,10 +143,9 @@ def whole_seconds(result: Result) -> float:
 
 
 def speedups(
-    results: Results, method: str, other: str, seconds: Callable[[Result], float]
+    own: dict[int, Result], theirs: dict[int, Result], seconds: Callable[[Result], float]
 ) -> list[float]:
-    """Return the speedup of `method` over `other`, for each seed that has both times."""
-    own, theirs = whole_runs(results, method), whole_runs(results, other)
+    """Return the speedup of the runs in `own` over `theirs`, for each seed that has both times."""
     pairs = [(seconds(theirs[seed]), seconds(own[seed])) for seed in own if seed in theirs]
     return [slow / fast for slow, fast in pairs if math.isfinite(slow + fast)]
 

@@ -83,7 +83,8 @@ SPARSE = tuple(f"trickle:one_in={one_in},delay=2" for one_in in (127, 508))
 """Very sparse settings that show where `trickle` stops working well."""
 IN_TURNS = "turns"
 """The method name of a throughput run, which interleaves all of `CURVE_METHODS`."""
-CURVE_METHODS = (COPY, *OF_TORCH, *RULES)
+CURVE_METHODS = (HALF, COPY, *OF_TORCH, *RULES)
+"""Speedups are relative to `HALF`, which trains on one host while the other host is idle."""
 
 WHOLE_GPT = replace(TIMED_GPT, steps=330)
 SMALL_BATCH_GPT = replace(TIMED_GPT, batch=GPT.batch // 2)

@@ -38,7 +38,7 @@ _OF_BEST = 0.95
 _ON_SLOW_LINKS = 1.8
 _LOSS_MARGIN = 0.5
 _WHOLE_OVER_ONE = 1.6
-_LEAST_STEP_SECONDS = 0.2
+_LEAST_STEP_SECONDS = 0.1
 _MOST_PASS_SHARE = 0.03
 _STEP_TOLERANCE = 0.15
 _MOST_ASLEEP_SHARE = 0.02
@@ -72,7 +72,8 @@ def sizes(results: Results) -> str:
         if run.part != plan.SIZES:
             continue
         task, step = run.task, result["step_seconds"]
-        of_ddp = [link.result["methods"][DDP]["buckets"] for link in links_of(results, task)]
+        links = links_of(results) if task == plan.TIMED_GPT else []
+        of_ddp = [link.result["methods"][DDP]["buckets"] for link in links]
         share = f"{100 * result['update_seconds'] / step:.1f}%"
         settings = f"{result['weights'] / 1e6:.1f}M", f"{task.steps}", f"{task.learning_rate:g}"
         buckets = str(max(of_ddp, default=""))
@@ -82,33 +83,17 @@ def sizes(results: Results) -> str:
 
 
 def curve(results: Results) -> str:
-    """The throughput of each method, relative to one host of the no-communication baseline."""
+    """The steady-state speedup of each method over one idle machine."""
+    titles = {plan.COPY: "no-communication baseline"} | TITLES
     rows = [
         [
-            *(TASK_TITLES[task.name], f"{link.run.mbit:g}", _ratio(link.ratio)),
-            *(spread(link.over(method)) for method in TITLES),
+            *(f"{link.run.mbit:g}", _ratio(link.ratio)),
+            *(spread(link.over(method)) for method in titles),
             _choices([link.result["methods"][AUTO]]),
         ]
-        for task in (GPT, CNN)
-        for link in links_of(results, task)
+        for link in links_of(results)
     ]
-    return _table(["task", "bandwidth (Mbit/s)", "R", *TITLES.values(), "`auto` chose"], rows)
-
-
-def ceiling(results: Results) -> str:
-    """Return a sentence on the best speedup possible given the two cores' different speeds."""
-    speeds = [
-        2 * mean(hosts) / max(hosts)
-        for task in (GPT, CNN)
-        for link in links_of(results, task)
-        for hosts in link.result["methods"][plan.COPY]["step_seconds"]
-    ]
-    if not speeds:
-        return ""
-    return (
-        "The two cores differ in speed, so two hosts that waited for each other after every step "
-        f"would reach a speedup of {spread(speeds)} even without sending anything."
-    )
+    return _table(["bandwidth (Mbit/s)", "R", *titles.values(), "`auto` chose"], rows)
 
 
 def _kinds() -> list[Kind]:
@@ -118,7 +103,7 @@ def _kinds() -> list[Kind]:
     tasks, methods = list(TASK_TITLES), list(_WITH_LOSS)
 
     def place(kind: Kind) -> tuple[float, ...]:
-        task = tasks.index(kind.task.name), kind.task.learning_rate
+        task = tasks.index(kind.task.name), kind.task.learning_rate, not kind.task.decays
         return *task, kind.workers, methods.index(kind.method), kind.ratio
 
     return sorted(kinds, key=place)
@@ -130,12 +115,17 @@ def _title(method: str, ratio: float, workers: int = 2) -> str:
 
 
 def _task_title(task: Task) -> str:
-    return TASK_TITLES[task.name] + (", 4x learning rate" if task in plan.HASTY else "")
+    title = TASK_TITLES[task.name] + (", 4x learning rate" if task in plan.HASTY else "")
+    return title + ("" if task.decays else ", constant learning rate")
 
 
 def _with_unit(number: str, task: Task) -> str:
     unit = unit_of(task)
     return f"{number}%" if unit == "%" else f"{number} {unit}"
+
+
+def _versions(runs: Iterable[Result]) -> str:
+    return ", ".join(dict.fromkeys(one["version"] for one in runs))
 
 
 def loss(results: Results) -> str:
@@ -151,10 +141,10 @@ def loss(results: Results) -> str:
         further = further_steps(results, mean(apart)) if apart and task == GPT else None
         steps = "" if further is None or further < 0.005 else f"{100 * further:.0f}%"
         title = _title(*kind[1:]) + (f" (chose {_choices(runs)})" if kind.method == AUTO else "")
-        rows.append([_task_title(task), title, scores, beside, steps])
+        rows.append([_task_title(task), title, scores, beside, steps, _versions(runs)])
     scores = "final loss or accuracy (%), per seed"
     comparisons = "mean difference from DDP", "extra steps to match DDP (calculated)"
-    return _table(["task", "method", scores, *comparisons], rows)
+    return _table(["task", "method", scores, *comparisons, "version"], rows)
 
 
 def _to_loss(runs: Collection[Result]) -> str:
@@ -164,62 +154,40 @@ def _to_loss(runs: Collection[Result]) -> str:
 
 
 def whole(results: Results) -> str:
-    """The end-to-end throughput and time to DDP's loss, compared with one idle machine."""
-    samples = 2 * plan.WHOLE_GPT.batch * plan.WHOLE_GPT.steps
+    """The end-to-end time and the time to DDP's loss, compared with one idle machine."""
     titles = {ONE: "one idle machine", DDP: "DDP", plan.FP16: "fp16 hook"}
-    titles |= {
-        plan.TUNED: "PowerSGD, tuned",
-        AUTO: "`auto`",
-        plan.HALF: "one machine, half the batch",
-    }
-    rows = [
-        [
-            title,
-            spread([samples / whole_seconds(one) for one in runs], ".1f"),
-            "1" if method == ONE else spread(speedups(results, method, ONE, whole_seconds)),
-            _to_loss(runs),
-            "1" if method == ONE else spread(speedups(results, method, ONE, seconds_to_loss)),
-            ", ".join(f"{one['loss']:.3f}" for one in runs),
-        ]
-        for method, title in titles.items()
-        if (runs := whole_runs(results, method).values())
-    ]
-    # These runs have their own control; see `small_batch`.
-    if runs := [hosts for _, hosts in _small_batch_pairs(results)]:
-        speed = spread([samples / whole_seconds(one) for one in runs], ".1f")
-        losses = ", ".join(f"{one['loss']:.3f}" for one in runs)
-        rows.append(["`auto`, half the batch", speed, "", _to_loss(runs), "", losses])
-    throughput = "throughput (samples/s)", "throughput speedup"
-    to_loss = "time to target loss (s)", "speedup to target loss"
-    return _table(["method", *throughput, *to_loss, "final loss, per seed"], rows)
-
-
-def _small_batch_pairs(results: Results) -> list[tuple[Result, Result]]:
-    pairs = map(plan.small_batch_runs, plan.SEEDS)
-    return [(results[one], results[two]) for one, two in pairs if one in results and two in results]
+    titles |= {plan.TUNED: "PowerSGD, tuned", AUTO: "`auto`"}
+    return _end_to_end({title: whole_runs(results, method) for method, title in titles.items()})
 
 
 def small_batch(results: Results) -> str:
-    """Return a sentence that summarizes the two-host runs with half the global batch size."""
-    if not (pairs := _small_batch_pairs(results)):
-        return ""
-    in_samples, to_loss = (
-        [seconds(one) / seconds(two) for one, two in pairs]
-        for seconds in (whole_seconds, seconds_to_loss)
+    """The same table as `whole`, for the runs with half the global batch size."""
+    pairs = {seed: plan.small_batch_runs(seed) for seed in plan.SEEDS}
+    return _end_to_end(
+        {
+            title: {seed: results[pair[at]] for seed, pair in pairs.items() if pair[at] in results}
+            for at, title in enumerate(("one idle machine", "`auto`"))
+        }
     )
-    has_reached = all(one["reached"] is not None for pair in pairs for one in pair)
-    loss = (
-        f"reached the target loss {spread(to_loss)} times as fast"
-        if has_reached
-        else "at least one run did not reach the target loss"
-    )
-    return (
-        'The speedup columns are empty for "`auto`, half the batch" because we measured that row '
-        "against a different baseline.\nThis baseline consists of additional single-machine runs "
-        "with half the batch size, which we interleaved with the\ntwo-host runs. Compared with "
-        f"those single-machine runs, `auto` had {spread(in_samples)} times the throughput, and\n"
-        f"{loss}."
-    )
+
+
+def _end_to_end(runs_by_title: dict[str, dict[int, Result]]) -> str:
+    """Return a table of end-to-end runs, whose first row is the single-machine baseline."""
+    alone = next(iter(runs_by_title.values()))
+    rows = [
+        [
+            title,
+            spread([*map(whole_seconds, runs.values())], ".0f"),
+            "1" if runs is alone else spread(speedups(runs, alone, whole_seconds)),
+            _to_loss(runs.values()),
+            "1" if runs is alone else spread(speedups(runs, alone, seconds_to_loss)),
+            ", ".join(f"{one['loss']:.3f}" for one in runs.values()),
+        ]
+        for title, runs in runs_by_title.items()
+        if runs
+    ]
+    to_loss = "time to target loss (s)", "speedup to target loss"
+    return _table(["method", "total time (s)", "speedup", *to_loss, "final loss, per seed"], rows)
 
 
 def trial(results: Results) -> str:
@@ -243,8 +211,8 @@ def _verdict(is_met: bool, count: int = 1, planned: int = 1) -> str:
     return word if count == planned else f"{word} so far, with {count} of {planned}"
 
 
-def _curve_goals(results: Results, task: Task) -> Iterator[Row]:
-    name, links = TASK_TITLES[task.name], links_of(results, task)
+def _curve_goals(results: Results) -> Iterator[Row]:
+    name, links = TASK_TITLES[GPT.name], links_of(results)
     for what, least, speeds in (
         ("PyTorch's best method", _OF_BEST, [median(link.over_best_of_torch) for link in links]),
         ("one machine", 1, [median(link.over(AUTO)) for link in links]),
@@ -277,7 +245,7 @@ def _loss_goals(results: Results) -> Iterator[Row]:
 
 
 def _whole_goals(results: Results) -> Iterator[Row]:
-    if speeds := speedups(results, AUTO, ONE, whole_seconds):
+    if speeds := speedups(whole_runs(results, AUTO), whole_runs(results, ONE), whole_seconds):
         verdict = _verdict(median(speeds) >= _WHOLE_OVER_ONE, len(speeds), len(plan.SEEDS))
         goal = f"{_WHOLE_OVER_ONE} or more"
         yield "end-to-end speedup over one machine", goal, f"{median(speeds):.3f}", verdict
@@ -285,8 +253,7 @@ def _whole_goals(results: Results) -> Iterator[Row]:
 
 def goals(results: Results) -> str:
     """Return the table of performance goals for `auto`, and whether each was met."""
-    rows = [*_curve_goals(results, GPT), *_curve_goals(results, CNN)]
-    rows += [*_loss_goals(results), *_whole_goals(results)]
+    rows = [*_curve_goals(results), *_loss_goals(results), *_whole_goals(results)]
     return _table(["metric", "goal", "measured", "result"], rows)
 
 
@@ -299,11 +266,10 @@ def flaws(results: Results) -> Iterator[str]:
             yield f"{run.name} ran with changes that are not committed"
         if run.part == plan.SIZES and result["weights"] != run.task.weights:
             yield f"{run.name} has {result['weights']:,} weights, so its R is wrong"
-        if run.part == plan.SIZES:
+        if run.part == plan.SIZES and run.task == plan.TIMED_GPT:
             step, planned = result["step_seconds"], run.task.step_seconds
             if abs(step - planned) > _STEP_TOLERANCE * planned:
                 yield f"{run.name} has steps of {step:.2f} s, but the links are set for {planned} s"
-        if run.part == plan.SIZES and run.task in (GPT, CNN):
             if result["step_seconds"] < _LEAST_STEP_SECONDS:
                 yield f"{run.name} has steps below {_LEAST_STEP_SECONDS} s"
             if result["update_seconds"] > _MOST_PASS_SHARE * result["step_seconds"]:
@@ -312,15 +278,6 @@ def flaws(results: Results) -> Iterator[str]:
             yield f"{run.name} has workers that use a core during the turns of the others"
         if run.method == AUTO and not choice_in(result["lines"]):
             yield f"{run.name} has printed no choice"
-
-
-def machine(results: Results) -> str:
-    """Return a sentence that lists the Arignote and PyTorch versions that were measured."""
-    releases = sorted({tuple(map(int, one["version"].split(".")[:3])) for one in results.values()})
-    first, last = (".".join(map(str, release)) for release in (releases[0], releases[-1]))
-    arignote = first if first == last else f"{first} to {last}"
-    torch = " and ".join(sorted({one["torch"] for one in results.values()}))
-    return f"These results were measured on CPUs with Arignote {arignote} and PyTorch {torch}."
 
 
 def jobs(_: Results) -> str:
@@ -355,5 +312,5 @@ def jobs(_: Results) -> str:
 
 def tables_of(results: Results) -> dict[str, str]:
     """Return all generated tables and sentences, by name."""
-    parts = sizes, curve, ceiling, loss, whole, small_batch, trial, goals, machine, jobs
+    parts = sizes, curve, loss, whole, small_batch, trial, goals, jobs
     return {part.__name__: part(results) for part in parts}

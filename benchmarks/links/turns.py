@@ -152,7 +152,9 @@ def measure(run: Run, workers: dict[str, Worker], other: OtherHost) -> dict[str,
             turns = plan.turns_of(run, method)
             if number >= turns.rounds:
                 continue
-            own = workers[method].turn(turns.lead_in, turns.steps)
+            own = {"step_seconds": 0.0, "asleep_cpu_seconds": 0.0}
+            if RANK == 0 or method != plan.HALF:
+                own = workers[method].turn(turns.lead_in, turns.steps)
             # A message of the last step may not even be in its socket before both have ended.
             both = other.gather(own)
             _wait_for_idle_link()
