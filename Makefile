@@ -19,7 +19,7 @@ COMPILE := tests/support/helpers/compile_imports.py
 PINNED := --constraint constraints.txt
 DEEPSPEED := --no-deps --compile-bytecode deepspeed einops hjson msgpack ninja py-cpuinfo
 
-.PHONY: setup train lint types style imports collect pytest test test-rest test-slow test-slurm test-quiet test-all test-release test-shards list-shards durations test-wheels test-lowest setup-newest test-newest test-patches test-cuda test-programs docs clean
+.PHONY: setup train lint types style imports collect pytest test test-cpu test-quiet test-slurm test-release wheels test-lowest setup-newest test-newest test-cuda test-programs docs clean
 
 setup: $(READY)
 
@@ -65,48 +65,41 @@ REPORTED = $(if $(REPORT),'--junitxml=$(REPORT)')
 collect: setup
 	@$(PYTEST) --collect-only -qq > $(VENV)/collected || { cat $(VENV)/collected; exit 1; }
 
-# Whole runs often wait for their workers, so three at a time keep two cores busy.
+# End-to-end runs often wait for their workers, so three at a time keep two cores busy.
 test test-cuda: JOBS ?= 2
-pytest test-rest test-slow test-newest test-patches: JOBS ?= 3
-WHICH := -m "not slow and not extended"
+pytest test-cpu test-newest: JOBS ?= 3
+
+# Each target selects the tests of one environment (tests/support/helpers/environments.py).
+# On the command line, TESTS narrows that selection by path, and MARKS by marker.
+TESTS :=
+MARKS :=
+marked = -m '$(1)$(if $(MARKS), and ($(MARKS)))'
 
 pytest: style imports collect
-	$(PYTEST) $(REPORTED) -n $(JOBS) $(WHICH)
+	$(PYTEST) $(REPORTED) -n $(JOBS) -m 'cpu and not slow and not extended'
 
 test: setup
 	@$(MAKE) $(BESIDE) types pytest JOBS=$(JOBS)
 
-# What `make test` leaves out, apart from the slow tests. CI runs both.
-test-rest: setup
-	$(PYTEST) $(REPORTED) -n $(JOBS) -m "not slow and extended"
+test-cpu: $(ALL)
+	$(PYTEST) $(REPORTED) -n $(JOBS) $(call marked,cpu and not quiet) $(TESTS)
 
-test-slow: $(ALL)
-	$(PYTEST) $(REPORTED) -n $(JOBS) -m "slow and not quiet" --ignore=tests/cluster \
-	  $(if $(ROTATION),--rotation=$(ROTATION)) $(FILES)
+# These tests measure real timings, so they run one at a time.
+test-quiet: $(ALL)
+	$(PYTEST) $(REPORTED) $(call marked,cpu and quiet) $(TESTS)
 
 test-slurm: setup
-	PYTHONDONTWRITEBYTECODE= $(BIN)/python scripts/slurmlab -- tests/cluster $(REPORTED)
+	PYTHONDONTWRITEBYTECODE= $(BIN)/python scripts/slurmlab -- $(or $(TESTS),tests/cluster) $(REPORTED)
 
-test-quiet: $(ALL)
-	$(PYTEST) $(REPORTED) -m "slow and quiet"
-
-# A release and the shards run the other targets as stages. RESULTS keeps their reports.
+# This runs the other targets as stages, and keeps their results in RESULTS.
 RESULTS ?= .cache/tests
-TIERS   := cd tests/support/helpers && exec ../../../$(BIN)/python -m tiers.runner
+STAGES  :=
 
-test-release test-shards: test-%: $(ALL)
-	@$(TIERS) $* '$(RESULTS)'
+test-release: setup
+	@exec $(BIN)/python tests/support/helpers/stages.py '$(RESULTS)' $(STAGES)
 
-test-all: test-release
-
-list-shards: $(ALL)
-	@$(TIERS) list '$(RESULTS)'
-
-durations: $(ALL)
-	@$(TIERS) durations '$(RESULTS)'
-
-test-wheels:
-	scripts/check-wheels $(VERSIONS:%=python%)
+wheels:
+	scripts/check-wheels python3.10 python3.11 python3.12 python3.13
 
 $(ALL): $(DOCS)
 	@$(BIN)/python $(UV) $(PINNED) --editable '.[dev-all]'
@@ -120,43 +113,32 @@ $(ALL): $(DOCS)
 EXTRAS := mpi,demo,onnx,hf,parquet,frameworks,tensorboard,wandb,mlflow,optuna,jax,pytensor
 # The newest huggingface_hub needs a later click than our lowest, and the newest pyarrow a later NumPy.
 OLD_ENOUGH := 'click==8.1.*' 'pyarrow<21'
-listed = $(shell grep -E '^(tests/|--deselect=)' tests/support/versions/$(1).txt)
-TESTS  ?= $(call listed,selection)
+LIST   := selection
+listed = $(or $(TESTS),$(shell grep -E '^(tests/|--deselect=)' tests/support/versions/$(LIST).txt))
 # Other versions may warn, so the tests do not treat warnings as errors there.
-check = set -f; PYTHONDONTWRITEBYTECODE= $(1)/bin/python -m pytest -o filterwarnings= \
-  $(REPORTED) $(TESTS)
+check = set -f; PYTHONDONTWRITEBYTECODE= $(1)/bin/python -m pytest -o filterwarnings= $(REPORTED)
 
 test-lowest: $(LOWEST)/.ready
 	$(LOWEST)/bin/python tests/support/versions/lowest.py $(EXTRAS)
-	$(call check,$(LOWEST))
+	$(call check,$(LOWEST)) $(call marked,cpu) $(listed)
 
 setup-newest: $(NEWEST)/.ready
 	@$(NEWEST)/bin/python --version
 	@$(BIN)/python -m uv pip freeze --quiet --python $(NEWEST)/bin/python | \
 	  grep -E '^(torch|transformers|accelerate|lightning)=='
 
-# Real times cannot be measured beside other tests.
-test-newest: setup-newest
-	$(call check,$(NEWEST)) -n $(JOBS) -m 'not quiet' $(WITHOUT:%=--deselect=%)
+$(NEWEST)/deepspeed: | $(NEWEST)/.ready
+	@$(BIN)/python $(UV) --python $(NEWEST)/bin/python --target $@ $(DEEPSPEED)
 
-NEWEST_DEEPSPEED = $(BIN)/python $(UV) --python $(NEWEST)/bin/python --target $(NEWEST)/deepspeed $(DEEPSPEED)
+# LIST=patches checks the names that we replace in PyTorch and the frameworks.
+test-newest: setup-newest $(NEWEST)/deepspeed
+	$(call check,$(NEWEST)) -n $(JOBS) $(call marked,cpu and not quiet) $(listed)
 
-# The names that we replace, in the newest torch, transformers, Accelerate, Lightning and DeepSpeed.
-test-patches: TESTS = $(call listed,patches)
-test-patches: setup-newest
-	@rm -rf $(NEWEST)/deepspeed
-	@$(NEWEST_DEEPSPEED)
-	@ls -d $(NEWEST)/deepspeed/deepspeed-*-info | sed 's|.*/||; s|-|==|; s|.dist-info||'
-	$(call check,$(NEWEST)) -n $(JOBS) -m 'not quiet'
-
-# Torch's CUDA build on tests/support/cuda_stand_in. CI runs the main cases: CASES='not slow'.
-test-cuda: TESTS = tests/cuda tests/gpu tests/base/test_assumptions.py tests/ssh/test_timeouts.py
-test-cuda: setup-newest
-	@test -d $(NEWEST)/deepspeed || $(NEWEST_DEEPSPEED)
+# PyTorch's CUDA build on the emulator in tests/support/cuda_stand_in.
+test-cuda: setup-newest $(NEWEST)/deepspeed
 	$(NEWEST)/bin/python tests/support/cuda_stand_in/install.py
-	export PYTORCH_STAND_IN_GPUS=2; \
-	  $(call check,$(NEWEST)) -n $(JOBS) -m 'not simulated_gpu$(if $(CASES), and ($(CASES)))' \
-	  $(WITHOUT:%=--ignore=%)
+	export PYTORCH_STAND_IN_GPUS=2; $(call check,$(NEWEST)) -n $(JOBS) $(call marked,emulator) \
+	  $(if $(filter tests/%,$(TESTS)),,tests/cuda tests/gpu) $(TESTS)
 
 $(LOWEST)/.ready: pyproject.toml
 	@echo "setting up $(LOWEST) (a few minutes, 9 GB)"
@@ -179,7 +161,8 @@ $(NEWEST)/.ready: pyproject.toml | $(READY)
 # Published programs on two emulated hosts. Their versions of other packages conflict, so each has
 # an environment of its own. They share torch and the stand-in for CUDA.
 WANTED   := tests/support/programs/requirements
-PROGRAMS ?= $(basename $(notdir $(wildcard $(WANTED)/*.txt)))
+KEYWORDS :=
+PROGRAMS := $(basename $(notdir $(wildcard $(WANTED)/*.txt)))
 
 test-programs: setup $(PROGRAMS:%=$(OTHERS)/%/.ready)
 	$(OTHERS)/torch/bin/python tests/support/cuda_stand_in/install.py

@@ -6,6 +6,7 @@ import gc
 import json
 import math
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -19,16 +20,17 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import environments
 import extended
 import hangs
 import hypothesis
 import psutil
 import pytest
+import skips
 import supplied_timings
 import torch
 from limits import WAIT_SECONDS
 from thread_communicator import run_threads, thread_comms
-from tiers import durations, rotation
 from warm_start import pool, stub
 from xdist.scheduler import LoadScopeScheduling
 
@@ -82,7 +84,11 @@ class ByFile(LoadScopeScheduling):
     """Gives each process whole files, so that their fixtures are made once."""
 
     def _split_scope(self, nodeid: str) -> str:
-        return durations.scope_of(nodeid)
+        # This file is too slow for one process, so its cases are grouped by release.
+        if found := re.match(r"(tests/runs/test_released_documents.py)::\w+(\[\w+)-", nodeid):
+            return "".join(found.groups())
+        # The tests in this directory share their jobs.
+        return "tests/gpu" if nodeid.startswith("tests/gpu/") else nodeid.partition("::")[0]
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByFile | None:
@@ -96,12 +102,12 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByFile | Non
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cold", action="store_true", help="fork no process from a warm one")
-    parser.addoption("--rotation", type=int, help="only run this part of the selected cases")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Fill Numba's cache, and start the pool of warm processes, which those of xdist share."""
     config.pluginmanager.register(hangs)
+    config.pluginmanager.register(skips)
     # Otherwise the first test of each rule would see the line about the wait for Numba.
     for loops in () if hasattr(config, "workerinput") else (precompile.QSGD, precompile.TRICKLE):
         if not loops.are_cached():
@@ -146,34 +152,17 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
         return (yield)
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(
-    config: pytest.Config, items: list[pytest.Function]
-) -> Iterator[None]:
-    """Mark the tests before pytest selects by their marks; then choose and sort what is left."""
-    _mark(items)
-    yield
-    if (number := config.getoption("rotation")) is not None:
-        chosen = rotation.choose([item.nodeid for item in items], number)
-        config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in chosen])
-        items[:] = [item for item in items if item.nodeid in chosen]
-    # The longest files start first, so that no process is left alone with one at the end.
-    stored = {case: row.seconds or 0.0 for case, row in durations.read().items()}
-    stored |= durations.expected(item.nodeid for item in items if item.get_closest_marker("slow"))
-    seconds = durations.by_scope({item.nodeid: stored.get(item.nodeid, 0.2) for item in items})
-    if hasattr(config, "workerinput"):
-        items.sort(key=lambda item: -seconds[durations.scope_of(item.nodeid)])
-
-
-def _mark(items: list[pytest.Function]) -> None:
-    """Mark the extended tests, and check that only slow tests download."""
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Mark the tests before pytest selects by marker, and check that only slow tests download."""
     for item in extended.among(items):
         item.add_marker(pytest.mark.extended)
     for item in items:
+        item.add_marker(environments.of(item))
         fixtures = set(getattr(item, "fixturenames", ()))
         assert "distilgpt2" not in fixtures or item.get_closest_marker("slow"), item.nodeid
         if item.get_closest_marker("quiet"):
-            # `make test-quiet` would not find it otherwise.
+            # Otherwise `make test` could run it in parallel with other tests.
             assert item.get_closest_marker("slow"), item.nodeid
 
 

@@ -1,4 +1,4 @@
-"""Each name that we replace still exists. `make test-patches` asks the newest packages."""
+"""Each name that we replace still exists. `make test-newest LIST=patches` checks the newest ones."""
 
 import json
 import os

@@ -25,7 +25,7 @@ STAND_IN = {"PYTORCH_STAND_IN_GPUS": "4", "PYTORCH_STAND_IN_DELAY_MS": "0.2"}
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    for marker in ("cold", "simulated_gpu", "slow"):
+    for marker in ("cold", "real_gpu", "simulated_gpu", "slow"):
         config.addinivalue_line("markers", marker)
 
 

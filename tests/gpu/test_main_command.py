@@ -29,7 +29,10 @@ pytestmark = [
     pytest.mark.cold,
     pytest.mark.parametrize("precision", DTYPES),
     pytest.mark.parametrize("gpu_count", [1, 2], ids=["one_gpu", "two_gpus"]),
-    pytest.mark.parametrize("setup", ["trainer", "deepspeed", "deepspeed_fused_adam"]),
+    pytest.mark.parametrize(
+        "setup",
+        ["trainer", "deepspeed", pytest.param("deepspeed_fused_adam", marks=pytest.mark.real_gpu)],
+    ),
 ]
 
 

@@ -6,18 +6,19 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
-    ("rule", "workers", "hosts", "has_triton"),
+    ("gpus", "rule", "workers", "hosts", "has_triton"),
     [
-        ("trickle", 2, "", False),
-        ("trickle:one_in=15,delay=1", 2, "", True),
-        ("bsp/trickle:one_in=15,delay=2,slices=on", 3, "aab", True),
+        # The simulated GPUs have no Triton.
+        pytest.param("simulated", "trickle", 2, "", False, marks=pytest.mark.simulated_gpu),
+        ("real", "trickle", 2, "", False),
+        ("real", "trickle:one_in=15,delay=1", 2, "", True),
+        ("real", "bsp/trickle:one_in=15,delay=2,slices=on", 3, "aab", True),
     ],
+    indirect=["gpus"],
 )
 def test_the_losses_are_those_of_cpus_also_after_a_resume(gpus, rule, workers, hosts, has_triton):
     if gpus.count < workers:
         pytest.skip(f"this needs {workers} GPUs")
-    if has_triton and gpus.is_simulated:
-        pytest.skip("the simulation has no Triton")
     variables = {"HOSTS": hosts, "PYTORCH_STAND_IN_TRITON": "1" if has_triton else "0"}
     # Hosts that are only pretended must not share memory.
     options = "--rule", rule, "--exchange", "asa" if hosts else "auto"

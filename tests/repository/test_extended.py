@@ -1,4 +1,4 @@
-"""What `make test` runs, and what it leaves to `make test-rest`."""
+"""What `make test` runs, and what it leaves to CI."""
 
 import subprocess
 from types import SimpleNamespace

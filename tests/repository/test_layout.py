@@ -37,11 +37,11 @@ def test_no_test_file_lies_outside_the_folders():
 
 
 def test_the_lists_of_tests_name_paths_that_exist():
-    """After a move, a stale path in `SHARED_JOBS` would let each process repeat those jobs."""
+    """After a move, a stale path would silently drop its tests from the list."""
     lists = (
         "README.md",
-        "support/helpers/extended.py",
-        *(f"support/helpers/tiers/{name}.py" for name in ("durations", "rotation", "stages")),
+        "conftest.py",
+        *(f"support/helpers/{name}.py" for name in ("environments", "extended", "stages")),
         *(f"support/versions/{name}.txt" for name in ("patches", "selection")),
     )
     for name in ("CONTRIBUTING.md", "docs/development/testing.md", *(f"tests/{x}" for x in lists)):

@@ -184,7 +184,7 @@ two are declared. Transforms and data sets use none."""
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not VISION.exists(), reason="needs torchvision: make test-all")
+@pytest.mark.skipif(not VISION.exists(), reason="needs torchvision: make test-cpu")
 def test_torchvision_and_albumentations(cli: Any) -> None:
     write_example_files(cli.folder)
     for file in (cli.folder / "my_transforms.py", cli.folder / "my_photos.py"):

@@ -1,4 +1,4 @@
-"""Select the tests that run in `make test-rest` instead of `make test`, to keep the latter fast.
+"""Select the tests that CI runs but `make test` leaves out, so that `make test` stays fast.
 
 These tests get the `extended` marker automatically. Each path in the lists below is a directory, a
 file, a test or a single parametrized case.

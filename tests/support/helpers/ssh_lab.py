@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import unlike_hosts
-from emulated_hosts import cannot_run, require_netlab
+from emulated_hosts import require_netlab
 from limits import WAIT_SECONDS
 from obstacles import DOCKER, SSH_CLIENT, SSHD, UBUNTU, ssh_server
 from unlike_hosts import GUEST, GUEST_HOME, HOME, OTHER_UPTIME
@@ -27,7 +27,7 @@ def require_ssh():
     if "overlay" not in Path("/proc/filesystems").read_text():
         missing.append("overlayfs")
     if missing:
-        cannot_run(f"needs {', '.join(missing)}")
+        pytest.skip(f"needs {', '.join(missing)}")
 
 
 class Lab:

@@ -1,0 +1,45 @@
+"""A pytest plugin that turns an unexpected skip into a failure if TESTS_FORBID_SKIPS is set.
+
+CI and `make test-release` set the variable, so that they cannot pass on a machine that is missing
+a tool or a permission.
+"""
+
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+VARIABLE = "TESTS_FORBID_SKIPS"
+EXPECTED = {
+    ".venv": {
+        "`make test-newest` installs spmd_types": "spmd_types needs the newest PyTorch.",
+    },
+    ".venv-lowest": {
+        "an older torch lacks some of the features that we patch": "The test needs PyTorch 2.13.",
+    },
+}
+"""For each virtual environment, the messages of its expected skips and why they are acceptable."""
+
+
+def _fail_if_unexpected(report):
+    if report.skipped and os.environ.get(VARIABLE):
+        message = report.longrepr[2].removeprefix("Skipped: ")
+        if message not in EXPECTED.get(Path(sys.prefix).name, ()):
+            report.outcome = "failed"
+            report.longrepr = (
+                f"unexpected skip: {message}\n{VARIABLE} is set, so provide what the test needs, "
+                "or add the message to EXPECTED in tests/support/helpers/skips.py."
+            )
+    return report
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport():
+    return _fail_if_unexpected((yield))
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_make_collect_report():
+    """Handle a file that skips all of its tests when it is imported."""
+    return _fail_if_unexpected((yield))
