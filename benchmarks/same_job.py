@@ -3,7 +3,6 @@
     python benchmarks/same_job.py measure DATA [RUN...]
     python benchmarks/same_job.py profile DATA [--python PYTHON]
     python benchmarks/same_job.py table
-    python benchmarks/same_job.py headline
 
 DATA has Tiny Shakespeare as input.txt, and the files of distilbert/distilgpt2 in distilgpt2/. The
 runs need root, sshd, transformers and two idle cores. `fine_tune.py` has the recipe.
@@ -65,6 +64,7 @@ PLAN = (
 TURN_STEPS, LEAD_TURNS, TURNS = 4, 3, 4
 """In its first turns, `auto` switches to `trickle`, which chooses its options. The first step of a
 turn does not count, because no message is on its way after a pause."""
+_CONTROLS = "alone", "limit"
 _MOST_SECONDS = 3600
 
 _FILL_CACHES = """
@@ -167,6 +167,17 @@ def whole_seconds(result: Result) -> float:
     return result["seconds"] + (STEPS + 1 - len(result["ends"])) * steady_step(result)
 
 
+def runs_of(found: dict[str, Result], job: str) -> dict[str, Result]:
+    """Return the results of one job, keyed by round."""
+    return {run.partition("/")[2]: one for run, one in found.items() if run.startswith(f"{job}/")}
+
+
+def speeds(found: dict[str, Result], job: str, control: str) -> list[float]:
+    """Return the end-to-end speed of `job` relative to `control`, for each round that has both."""
+    own, theirs = runs_of(found, job), runs_of(found, control)
+    return [whole_seconds(theirs[one]) / whole_seconds(own[one]) for one in own if one in theirs]
+
+
 @click.group(help=__doc__)
 def main() -> None:
     pass
@@ -198,15 +209,11 @@ def table(results: Path) -> None:
     """Print the table of end-to-end results."""
     found = stored(results)
     echo_headings(
-        *("job", "runs", "total time (s)", "fraction of baseline speed", "time to first step (s)"),
-        *("steady-state step (s)", "final loss"),
+        *("job", "runs", "total time (s)", "speedup", "fraction of baseline speed"),
+        *("time to first step (s)", "steady-state step (s)", "final loss"),
     )
     for job, title in TITLES.items():
-        runs = {run: result for run, result in found.items() if run.startswith(f"{job}/")}
-        limits = {run: found.get(f"limit/{run.partition('/')[2]}") for run in runs}
-        speeds = [
-            whole_seconds(its) / whole_seconds(runs[run]) for run, its in limits.items() if its
-        ]
+        runs = runs_of(found, job)
         # These two have trained on fewer samples.
         losses = [] if job in ("limit", "ddp") else [result["loss"] for result in runs.values()]
         if runs:
@@ -214,31 +221,11 @@ def table(results: Path) -> None:
                 title,
                 str(len(runs)),
                 spread([*map(whole_seconds, runs.values())], ".0f"),
-                "1" if job == "limit" else spread(speeds),
+                *(spread(speeds(found, job, one)) if job != one else "1" for one in _CONTROLS),
                 spread([result["ends"][0] for result in runs.values()], ".1f"),
                 spread([*map(steady_step, runs.values())]),
                 spread(losses, ".3f"),
             )
-
-
-@main.command()
-@_results
-def headline(results: Path) -> None:
-    """Print this job's row of the README's speedup table."""
-    found = stored(results)
-    if lacking := [run for run in PLAN if run not in found]:
-        raise click.ClickException(f"the results lack {lacking[0]}: run measure")
-    alone = found["alone/1"]
-
-    def speedup(job: str) -> str:
-        runs = [result for run, result in found.items() if run.startswith(f"{job}/")]
-        return f"{median(whole_seconds(alone) / whole_seconds(run) for run in runs):.1f}"
-
-    click.echo(
-        "| [fine-tuning distilgpt2](docs/benchmarks/same-job.md), 100 Mbit/s "
-        f"| {speedup('ddp')} (calculated) | {speedup('fp16')} | not measured "
-        f"| **{speedup('auto')}** |"
-    )
 
 
 @main.command()
@@ -265,8 +252,8 @@ def profile(data: Path, python: str) -> None:
         times = step, *passes[1:3], update[1] + update[2], threads - program - kernel
         times += step - program - kernel, found["others"][job] / (2 * TURNS * TURN_STEPS)
         echo_row(TITLES[job], *(f"{seconds:.2f}" for seconds in times))
-    speeds = by_turn["limit"] / by_turn["auto"]
-    click.echo(f"\nIn a turn, `auto` has {spread(speeds.tolist())} of the limit's speed.")
+    fractions = (by_turn["limit"] / by_turn["auto"]).tolist()
+    click.echo(f"\nIn a turn, `auto` has {spread(fractions)} of the baseline's speed.")
     click.echo("\n".join(lines_of_rules(found["auto"])))
 
 

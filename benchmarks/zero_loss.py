@@ -14,6 +14,7 @@ from pathlib import Path
 from statistics import mean
 
 import click
+from same_job import Result, stored
 from unchanged_script import echo_headings, echo_row
 from zero import run, script_for
 
@@ -27,10 +28,9 @@ RULE = "trickle:one_in=15,delay=1"
 RUNS = [f"{setup}/{seed}" for seed in SEEDS for setup in ("alone", "trickle")]
 
 
-def losses_in(results: Path) -> dict[str, float]:
-    """Return the final loss of each run that has a result."""
-    lines = results.read_text().splitlines() if results.exists() else []
-    return {row["run"]: row["loss"] for row in map(json.loads, lines)}
+def final_losses(found: dict[str, Result], setup: str) -> list[float]:
+    """Return the final loss of a setup for each seed."""
+    return [found[f"{setup}/{seed}"]["loss"] for seed in SEEDS]
 
 
 @click.group(help=__doc__)
@@ -45,7 +45,7 @@ def main() -> None:
 def measure(text: str, runs: tuple[str, ...], results: Path) -> None:
     """Execute the runs that have no result yet."""
     for name in runs or RUNS:
-        if name in losses_in(results):
+        if name in stored(results):
             continue
         setup, seed = name.split("/")
         hosts, rule = (1, "") if setup == "alone" else (2, RULE)
@@ -62,10 +62,10 @@ def measure(text: str, runs: tuple[str, ...], results: Path) -> None:
 @click.option("--results", default=RESULTS, type=Path)
 def table(results: Path) -> None:
     """Print the table in Markdown."""
-    losses = losses_in(results)
-    if missing := [name for name in RUNS if name not in losses]:
+    found = stored(results)
+    if missing := [name for name in RUNS if name not in found]:
         raise click.ClickException(f"{results} has no result for {missing[0]}: run measure")
-    alone, trickle = ([losses[f"{one}/{seed}"] for seed in SEEDS] for one in ("alone", "trickle"))
+    alone, trickle = final_losses(found, "alone"), final_losses(found, "trickle")
     gaps = [ours / theirs - 1 for ours, theirs in zip(trickle, alone, strict=True)]
     echo_headings("setup", "final loss, per seed", "difference, per seed", "mean difference")
     echo_row("one machine", ", ".join(f"{loss:.3f}" for loss in alone), "", "")

@@ -44,7 +44,8 @@ _STEP_TOLERANCE = 0.15
 _MOST_ASLEEP_SHARE = 0.02
 
 
-def _table(headings: Row, rows: Iterable[Row]) -> str:
+def markdown_table(headings: Row, rows: Iterable[Row]) -> str:
+    """Return a Markdown table, or an empty string if there are no rows."""
     lines = [f"| {' | '.join(row)} |" for row in (headings, *rows)]
     rule = "|---" * len(headings) + "|"
     return "\n".join([lines[0], rule, *lines[1:]]) if lines[1:] else ""
@@ -79,7 +80,7 @@ def sizes(results: Results) -> str:
         buckets = str(max(of_ddp, default=""))
         rows.append([TASK_TITLES[task.name], *settings, f"{step:.2f}", share, buckets])
     measured = "step time (s)", "optimizer's share of a step", "gradient buckets"
-    return _table(["task", "parameters", "steps", "learning rate", *measured], rows)
+    return markdown_table(["task", "parameters", "steps", "learning rate", *measured], rows)
 
 
 def curve(results: Results) -> str:
@@ -93,7 +94,7 @@ def curve(results: Results) -> str:
         ]
         for link in links_of(results)
     ]
-    return _table(["bandwidth (Mbit/s)", "R", *titles.values(), "`auto` chose"], rows)
+    return markdown_table(["bandwidth (Mbit/s)", "R", *titles.values(), "`auto` chose"], rows)
 
 
 def _kinds() -> list[Kind]:
@@ -144,7 +145,7 @@ def loss(results: Results) -> str:
         rows.append([_task_title(task), title, scores, beside, steps, _versions(runs)])
     scores = "final loss or accuracy (%), per seed"
     comparisons = "mean difference from DDP", "extra steps to match DDP (calculated)"
-    return _table(["task", "method", scores, *comparisons, "version"], rows)
+    return markdown_table(["task", "method", scores, *comparisons, "version"], rows)
 
 
 def _to_loss(runs: Collection[Result]) -> str:
@@ -187,7 +188,7 @@ def _end_to_end(runs_by_title: dict[str, dict[int, Result]]) -> str:
         if runs
     ]
     to_loss = "time to target loss (s)", "speedup to target loss"
-    return _table(["method", "total time (s)", "speedup", *to_loss, "final loss, per seed"], rows)
+    return markdown_table(["method", "total time (s)", "speedup", *to_loss, "final loss, per seed"], rows)
 
 
 def trial(results: Results) -> str:
@@ -200,7 +201,7 @@ def trial(results: Results) -> str:
         for run, one in results.items()
         if run.part == plan.TRIAL
     ]
-    return _table(
+    return markdown_table(
         ["rank", "warm-up (% of steps)", "total time (s)", "time to target loss (s)", "final loss"],
         rows,
     )
@@ -254,7 +255,7 @@ def _whole_goals(results: Results) -> Iterator[Row]:
 def goals(results: Results) -> str:
     """Return the table of performance goals for `auto`, and whether each was met."""
     rows = [*_curve_goals(results), *_loss_goals(results), *_whole_goals(results)]
-    return _table(["metric", "goal", "measured", "result"], rows)
+    return markdown_table(["metric", "goal", "measured", "result"], rows)
 
 
 def flaws(results: Results) -> Iterator[str]:
@@ -305,7 +306,7 @@ def jobs(_: Results) -> str:
     )
     pair = "ResNet-50, RTX 4090 plus a GPU a quarter as fast"
     rows.append(row(pair, GPU_RATIOS["ResNet-50, RTX 4090"], 0.25, advice))
-    return _table(
+    return markdown_table(
         ["model and GPU", "R", "best possible speedup with plain DDP", "recommendation"], rows
     )
 

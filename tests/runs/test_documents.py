@@ -515,12 +515,19 @@ def test_the_figures_of_the_study_are_those_of_its_raw_results(name: str, tmp_pa
 
 @pytest.mark.usefixtures("refresh")
 @pytest.mark.parametrize(
-    ("command", "page"), [("headline", "README.md"), ("table", "docs/benchmarks/same-job.md")]
+    ("command", "page"),
+    [
+        ("readme", "README.md"),
+        ("same_job table", "docs/benchmarks/same-job.md"),
+        ("zero_loss table", "docs/benchmarks/loss.md"),
+    ],
 )
-def test_the_figures_of_the_same_job_are_those_of_its_raw_results(command: str, page: str) -> None:
-    printed = CliRunner().invoke(import_module("same_job").main, [command], catch_exceptions=False)
-    assert "distilgpt2" in printed.output or "| `auto` | 3 |" in printed.output
-    assert printed.output.strip() in (ROOT / page).read_text()
+def test_a_page_shows_the_tables_of_the_stored_results(command: str, page: str) -> None:
+    script, *arguments = command.split()
+    printed = CliRunner().invoke(import_module(script).main, arguments, catch_exceptions=False)
+    assert printed.exit_code == 0 and "|---|" in printed.output, printed.output
+    for paragraph in printed.output.strip().split("\n\n"):
+        assert paragraph in (ROOT / page).read_text()
 
 
 def anchors(page: Path) -> set[str]:
