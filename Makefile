@@ -153,7 +153,8 @@ $(LOWEST)/.ready: pyproject.toml
 $(NEWEST)/.ready: pyproject.toml | $(READY)
 	@echo "setting up $(NEWEST) (a few minutes, 8 GB)"
 	@$(BIN)/python tests/support/versions/newest.py $(NEWEST) $(PYTHONS) \
-	  --editable '.[$(EXTRAS),test]' pip expecttest transformers nvidia-cuda-crt spmd_types
+	  --editable '.[$(EXTRAS),test]' pip expecttest transformers nvidia-cuda-crt spmd_types \
+	  hydra-core 'jsonargparse[signatures]'
 	@# The user of a second emulated host may not write what it compiles.
 	@$(@D)/bin/python $(COMPILE) lightning transformers.trainer torch.distributed.run
 	@touch $@

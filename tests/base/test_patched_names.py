@@ -1,4 +1,4 @@
-"""Each name that we replace still exists. `make test-newest LIST=patches` checks the newest ones."""
+"""Each name that we replace still exists, also in `make test-newest LIST=patches`."""
 
 import json
 import os

@@ -16,6 +16,7 @@ EXPECTED = {
         "`make test-newest` installs spmd_types": "spmd_types needs the newest PyTorch.",
     },
     ".venv-lowest": {
+        "`make test-newest` installs spmd_types": "spmd_types needs the newest PyTorch.",
         "an older torch lacks some of the features that we patch": "The test needs PyTorch 2.13.",
     },
 }
