@@ -45,7 +45,8 @@ SHORT_GPT = replace(GPT, steps=495)
 """A shorter run, whose loss is used to convert a loss difference into extra steps."""
 HASTY = tuple(replace(one, learning_rate=4 * one.learning_rate) for one in (CNN, DISTILGPT2))
 """These tasks have four times the learning rate."""
-CONSTANT_GPT = replace(GPT, decays=False)
+CONSTANT_GPT = replace(GPT, steps=330, decays=False)
+"""The GPT of the end-to-end runs, with a constant learning rate."""
 TIMED_GPT = replace(GPT, step_seconds=0.13)
 """The task of all runs whose speed is compared. On another machine, set this step time to the
 result of `sizes/gpt`, which keeps R the same."""
