@@ -188,7 +188,9 @@ def _end_to_end(runs_by_title: dict[str, dict[int, Result]]) -> str:
         if runs
     ]
     to_loss = "time to target loss (s)", "speedup to target loss"
-    return markdown_table(["method", "total time (s)", "speedup", *to_loss, "final loss, per seed"], rows)
+    return markdown_table(
+        ["method", "total time (s)", "speedup", *to_loss, "final loss, per seed"], rows
+    )
 
 
 def trial(results: Results) -> str:

@@ -24,7 +24,11 @@ KINDS = {
 
 @pytest.mark.parametrize(
     ("forbids", "message", "summary"),
-    [("1", "no sshd", "1 failed, 3 errors"), ("1", "expected", "4 skipped"), ("", "x", "4 skipped")],
+    [
+        ("1", "no sshd", "1 failed, 3 errors"),
+        ("1", "expected", "4 skipped"),
+        ("", "x", "4 skipped"),
+    ],
 )
 def test_only_an_unexpected_skip_fails(tmp_path, forbids, message, summary):
     (tmp_path / "conftest.py").write_text(CONFTEST)

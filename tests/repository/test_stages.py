@@ -21,7 +21,9 @@ def collect(arguments):
 
 def pytest_arguments(stage):
     """Return the arguments that a stage passes to pytest, without setting anything up."""
-    variables = {k: v for k, v in os.environ.items() if not k.startswith(("MAKE", "MFLAGS", "REPORT"))}
+    variables = {
+        k: v for k, v in os.environ.items() if not k.startswith(("MAKE", "MFLAGS", "REPORT"))
+    }
     command = "make", "--dry-run", *shlex.split(STAGES[stage])
     lines = subprocess.check_output(command, cwd=ROOT, env=variables, text=True)
     return re.findall(r"(?:-m pytest|slurmlab --) (.*)", lines.replace("\\\n", ""))[-1]
