@@ -14,6 +14,8 @@ VARIABLE = "TESTS_FORBID_SKIPS"
 EXPECTED = {
     ".venv": {
         "`make test-newest` installs spmd_types": "spmd_types needs the newest PyTorch.",
+        # The release tests still need the history, because their other skip messages differ.
+        "needs the history of this repository": "CI may run in a shallow clone.",
     },
     ".venv-lowest": {
         "`make test-newest` installs spmd_types": "spmd_types needs the newest PyTorch.",
