@@ -294,6 +294,8 @@ def test_commands_in_the_benchmark_pages_pass_their_checks(
     monkeypatch.setattr("arignote.launch.script.prepare_bench", would_start)
     for folder in ("examples", "tests"):
         Path(folder).symlink_to(ROOT / folder)
+    # The pages tell the reader to provide these two directories.
+    Path("DATA").mkdir()
     Path("arrays").mkdir()
     for split in ("train", "test"):
         np.save(f"arrays/x_{split}.npy", np.zeros((8, 32, 32, 3), np.uint8))
