@@ -94,7 +94,7 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
 @functools.lru_cache(maxsize=1)
 def _default_mesh(world: Any) -> Any:
     """Return PyTorch's default device mesh. Creating it also selects this worker's GPU."""
-    device = torch.accelerator.current_accelerator() or torch.device("cpu")
+    device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
     return init_device_mesh(device.type, (world.size(),))
 
 
