@@ -149,12 +149,13 @@ $(LOWEST)/.ready: pyproject.toml
 	@$(@D)/bin/python $(COMPILE)
 	@touch $@
 
-# uv installs torch too, because the site's configuration of pip may hold it back.
+# uv installs torch too, because the site's configuration of pip may hold it back. Hydra's parser
+# (ANTLR) is pure Python, but has no wheel.
 $(NEWEST)/.ready: pyproject.toml | $(READY)
 	@echo "setting up $(NEWEST) (a few minutes, 8 GB)"
 	@$(BIN)/python tests/support/versions/newest.py $(NEWEST) $(PYTHONS) \
 	  --editable '.[$(EXTRAS),test]' pip expecttest transformers nvidia-cuda-crt spmd_types \
-	  hydra-core 'jsonargparse[signatures]'
+	  peft 'jsonargparse[signatures]<5' 'hydra-core>=1.3' --no-binary antlr4-python3-runtime
 	@# The user of a second emulated host may not write what it compiles.
 	@$(@D)/bin/python $(COMPILE) lightning transformers.trainer torch.distributed.run
 	@touch $@

@@ -281,5 +281,9 @@ class ScriptGroup(dist.ProcessGroup):
 def install():
     dist.distributed_c10d.is_nccl_available = lambda: True
     dist.distributed_c10d.ProcessGroupNCCL = ScriptGroup
+    if hasattr(dist.distributed_c10d, "_create_nccl2_process_group"):
+        # Newer versions of PyTorch map "nccl" to a second implementation, which has no fake.
+        create = dist.distributed_c10d._create_nccl_process_group
+        dist.distributed_c10d._create_nccl2_process_group = create
     dist.is_nccl_available = lambda: True
     dist.ProcessGroupNCCL = ProcessGroupNCCL
