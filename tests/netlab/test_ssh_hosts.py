@@ -270,9 +270,8 @@ def test_an_sshd_that_gives_no_safe_tunnel_is_named(lab, option, said):
 def test_mpi_behind_a_firewall_names_the_way_over_ssh(lab):
     lab(
         f"""cp train.py $TOP; cd $TOP
-        {RUN} --hosts h0,h1 --rule bsp train.py > run.log 2>&1 & run=$!
-        note wait timeout 280 sh -c 'until grep -q launcher=ssh run.log; do sleep 0.2; done'
-        kill $run; wait $run; exit 0""",
+        note run {RUN} --hosts h0,h1 --rule bsp train.py""",
         has_mpi=True,
     )
-    assert "MPI has not connected the hosts" in (lab.top / "run.log").read_text()
+    error = lab.log("run", 2).splitlines()[-2]
+    assert "MPI could not connect the hosts" in error and "launch.launcher=ssh" in error

@@ -155,3 +155,19 @@ def test_a_direct_run_says_why_nccl_does_not_start(cli):
         first.stderr,
     )
     assert json.loads(first.stdout.partition("RESULT")[2]) == {"NCCL's communicators": 1}
+
+
+@pytest.mark.slow
+def test_a_worker_may_destroy_a_group_that_it_has_never_used(cli, tmp_path):
+    """Gloo reports a crash if a connection closes while the peer is still creating the group."""
+    script = tmp_path / "unused_groups.py"
+    script.write_text(
+        "import torch.distributed as dist\n"
+        "dist.init_process_group('gloo')\n"
+        "for _ in range(100):\n"
+        "    dist.destroy_process_group(dist.new_group())\n"
+        "dist.barrier()\n"
+        "print('created all groups')\n"
+    )
+    first, _ = run_on_hosts(cli, "ab", script, ARIGNOTE_CONNECT="one-port")
+    assert "created all groups" in first.stdout
