@@ -273,5 +273,5 @@ def test_mpi_behind_a_firewall_names_the_way_over_ssh(lab):
         note run {RUN} --hosts h0,h1 --rule bsp train.py""",
         has_mpi=True,
     )
-    error = lab.log("run", 2).splitlines()[-2]
+    error = lab.log("run", 2).splitlines()[-1]
     assert "MPI could not connect the hosts" in error and "launch.launcher=ssh" in error

@@ -90,6 +90,9 @@ def patch_of_gloo(address: str, redirect: Redirect) -> Patch:
         def construct(group: Any, *arguments: Any, **options: Any) -> None:
             given = dict(zip(("store", "rank", "size", "timeout"), arguments, strict=False))
             original(group, *_on_loopback(address, redirect, given | options))
+            # A connection to the forwarder succeeds before the peer has accepted it. If this worker
+            # then closed the group, gloo would report a crash on the peer that is still connecting.
+            group.barrier(_dist.BarrierOptions()).wait()
 
         return construct
 
