@@ -273,5 +273,7 @@ def test_mpi_behind_a_firewall_names_the_way_over_ssh(lab):
         note run {RUN} --hosts h0,h1 --rule bsp train.py""",
         has_mpi=True,
     )
-    error = lab.log("run", 2).splitlines()[-1]
+    # `lab.log` would reject the login banner, which MPI's own ssh prints.
+    *_, error, status = (lab.top / "run.log").read_text().splitlines()
+    assert status == "exit 2"
     assert "MPI could not connect the hosts" in error and "launch.launcher=ssh" in error
