@@ -174,7 +174,7 @@ def test_the_place_of_a_worker_in_the_url(cli):
     ended = run_workers(cli, 2, "-c", code, "?rank={}&world_size={}", ARIGNOTE_RULE="bsp")
     assert [one.stdout for one in ended] == ["0 2\n", "1 2\n"]
     (ended,) = run_workers(cli, 1, "-c", code, "", code=2, ARIGNOTE_RULE="bsp")
-    assert re.fullmatch(r".* uses tcp://\S+ without a world_size\. Pass rank .*\n", ended.stderr)
+    assert re.fullmatch(r".* use tcp://\S+ without a world_size\. Pass rank .*\n", ended.stderr)
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ import shutil
 import struct
 import subprocess
 import sys
+import textwrap
 import tarfile
 from functools import cache
 from importlib.util import find_spec
@@ -362,6 +363,8 @@ dist.init_process_group("gloo")
 state = model.state_dict()
 """
 """The page about files assumes a script that uses `torch.distributed` directly."""
+VALIDATION_LOOP = "seed = 0\nfor validation_loss, good_enough in (2.0, 1.0), (0.5, 1.0):\n"
+"""The fragment about early stopping belongs in a loop, and the one after it needs a seed."""
 
 
 @pytest.mark.parametrize(("release", "page"), released_examples() if HAS_HISTORY else NO_HISTORY)
@@ -382,6 +385,8 @@ def test_fragments(cli, folder_of, release, page):
             script = (script or ATTACH) + FORWARD + code
         elif page == "docs/files.md":
             script = (script or PROCESS_GROUP) + code
+        elif page == "docs/troubleshooting.md" and "good_enough" in code:
+            script += PROCESS_GROUP + VALIDATION_LOOP + textwrap.indent(code, "    ")
         else:
             script += re.sub(r"^(-.*\n|[+ ])", "", code, flags=re.M) if language == "diff" else code
     if script:

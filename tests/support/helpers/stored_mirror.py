@@ -79,9 +79,12 @@ barrier(), meet("arrived"), (homes / "stalled").touch(), save(f"last/shard{rank}
 if on_b:
     save("model"), save("new/only"), save(outside / "results/result")
     (file := open("open", "wb", 0)).write(b"open of step 2")
-    journal = Path(os.readlink("/proc/self/cwd")).parents[1] / "journal"
+    mirrors = Path(os.readlink("/proc/self/cwd")).parents[2]
+    journals = lambda: "".join(path.read_text() for path in mirrors.glob("*/journal"))
     lines, deadline = ('"closed", "new/only"', '"open", "open"'), time.monotonic() + 280
-    while not ((homes / "at transfer").exists() and all(n in journal.read_text() for n in lines)):
+    if sys.argv[3] != "0.8.0":  # Later releases also keep a journal for the outside directory.
+        lines += (f'"closed", "{outside.name}/results/result"',)
+    while not ((homes / "at transfer").exists() and all(n in journals() for n in lines)):
         if time.monotonic() > deadline:
             (homes / "stalled").unlink(), sys.exit("the files are not in flight")
         time.sleep(0.01)
@@ -268,7 +271,7 @@ def _interrupt(site, interruption, version):
     ):
         path.write_text(f"{path.name} of the user")
     site.run(script, hosts=hosts, arguments=["1", str(outside)])
-    with site.start(script, hosts=hosts, arguments=["2", str(outside)]) as run:
+    with site.start(script, hosts=hosts, arguments=["2", str(outside), version]) as run:
         assert run.stdout.readline() == "written\n", run.communicate()
         _kill([process for process in site.processes() if is_killed(process, run)])
         (site.homes / "stalled").unlink(missing_ok=True)

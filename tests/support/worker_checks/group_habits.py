@@ -549,6 +549,7 @@ def check_destroy_and_init_again():
     dist.init_process_group(backend, store=store, rank=SIZE - 1 - RANK, world_size=SIZE)
     dist.broadcast(tensor := own(), 0)
     equal(tensor, SIZE)
+    dist.barrier()  # Gloo fails if a worker leaves while another is still connecting.
     dist.destroy_process_group()
     dist.init_process_group(f"cpu:{backend}", store=dist.HashStore(), rank=0, world_size=1)
     dist.all_reduce(tensor := own())
