@@ -16,8 +16,8 @@ import shutil
 import struct
 import subprocess
 import sys
-import textwrap
 import tarfile
+import textwrap
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
