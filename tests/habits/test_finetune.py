@@ -56,6 +56,8 @@ def test_three_workers_equal_one_process(cli, distilgpt2) -> None:
     change = (wanted - weights(cli.folder / "start")).norm()
     printed = cli("run", "-n", "3", *common, "--batch-size", "2", "--out", "3").out
     error = float((weights(cli.folder / "3") - wanted).norm() / change)
-    assert error < 1e-4, f"the workers are off by {error:.2g} of the change"
+    # Adam amplifies rounding errors: other CPU kernels move a single process by up to 0.006 of the
+    # change, whereas workers that do not weight their losses are off by 0.27.
+    assert error < 1e-2, f"the workers are off by {error:.2g} of the change"
     found = [float(loss) for loss in re.findall(r"loss (\S+)", printed)]
     assert found == pytest.approx(losses, abs=2e-4)
