@@ -14,6 +14,23 @@ from safetensors.torch import load_file
 
 EXAMPLE = Path(__file__).parents[2] / "examples/finetune.py"
 
+# Adam amplifies float32 rounding errors to as much as 0.006 of the weights' change, depending on
+# the CPU's kernels. Transformers would compute the loss in float32 even for a float64 model.
+IN_FLOAT64 = """
+import runpy, sys, torch
+from transformers import AutoModelForCausalLM
+original = AutoModelForCausalLM.from_pretrained
+def loss(logits, labels, **_):
+    return torch.nn.functional.cross_entropy(logits[:, :-1].flatten(0, 1), labels[:, 1:].flatten())
+def load(name):
+    model = original(name).double()
+    model.loss_function = loss
+    return model
+AutoModelForCausalLM.from_pretrained = load
+sys.argv.pop(0)
+runpy.run_path(sys.argv[0])
+"""
+
 # Runs the example with a stand-in for Arignote that does nothing, and saves the initial weights.
 ALONE = """
 import runpy, sys, types, torch
@@ -34,14 +51,15 @@ runpy.run_path(sys.argv[0])
 
 def weights(folder):
     tensors = load_file(folder / "adapter_model.safetensors")
-    return torch.cat([tensors[name].flatten() for name in sorted(tensors)]).double()
+    return torch.cat([tensors[name].flatten() for name in sorted(tensors)])
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not find_spec("peft"), reason="needs transformers and peft")
 def test_three_workers_equal_one_process(cli, distilgpt2) -> None:
     # 11 lines in steps of 6: in the second step, the last worker has a smaller batch.
-    common = [str(EXAMPLE), "--model", distilgpt2, "--epochs", "2"]
+    (cli.folder / "in_float64.py").write_text(IN_FLOAT64)
+    common = ["in_float64.py", str(EXAMPLE), "--model", distilgpt2, "--epochs", "2"]
     alone = subprocess.run(
         [sys.executable, "-c", ALONE, *common, "--batch-size", "6", "--out", "1"],
         cwd=cli.folder,
@@ -56,8 +74,7 @@ def test_three_workers_equal_one_process(cli, distilgpt2) -> None:
     change = (wanted - weights(cli.folder / "start")).norm()
     printed = cli("run", "-n", "3", *common, "--batch-size", "2", "--out", "3").out
     error = float((weights(cli.folder / "3") - wanted).norm() / change)
-    # Adam amplifies rounding errors: other CPU kernels move a single process by up to 0.006 of the
-    # change, whereas workers that do not weight their losses are off by 0.27.
-    assert error < 1e-2, f"the workers are off by {error:.2g} of the change"
+    assert wanted.dtype == torch.float64
+    assert error < 1e-8, f"the workers are off by {error:.2g} of the change"
     found = [float(loss) for loss in re.findall(r"loss (\S+)", printed)]
     assert found == pytest.approx(losses, abs=2e-4)
