@@ -65,6 +65,18 @@ def test_hung_tests_fail_and_the_second_one_ends_the_session(tmp_path, wait_unti
     wait_until(lambda: has_ended(pid), "the end of the command's child")
 
 
+def test_a_crashed_xdist_process_ends_the_session(tmp_path, pytestconfig):
+    """xdist would give a replacement process the finished files again, and then wait forever."""
+    (tmp_path / "test_a.py").write_text("def test_a(): pass")
+    (tmp_path / "test_b.py").write_text("import os\ndef test_b(): os._exit(1)")
+    variables = {"PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-pxdist.plugin", "-n1", "--dist=loadfile"]
+    command += pytestconfig.getini("addopts")
+    done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
+    assert done.returncode == 1 and "1 failed, 1 passed" in done.stdout, done.stdout
+    assert "crashed while running 'test_b.py::test_b'" in done.stdout
+
+
 def has_ended(pid):
     try:
         return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
