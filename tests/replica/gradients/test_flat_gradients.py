@@ -222,6 +222,59 @@ def test_sparse_gradients_are_refused() -> None:
         module(torch.tensor([1, 2])).sum().backward()
 
 
+def large_weight():
+    """A weight that is large enough for its gradient to be copied with memmove."""
+    return nn.Parameter(torch.ones(256, 256))
+
+
+@pytest.mark.parametrize(
+    ("make", "value"),
+    [
+        pytest.param(lambda w: torch.autograd.grad(w.sgn().sum(), w)[0], 0, id="no memory"),
+        pytest.param(lambda w: torch._neg_view(w.detach()), -1, id="negated"),
+    ],
+)
+def test_a_lazy_gradient_is_copied_by_value(make, value):
+    weight = large_weight()
+    gradients = FlatGradients([weight], plain, as_in_torch=True)
+    gradients.vectors[0].fill_(7)
+    weight.grad = make(weight)
+    gradients.collect()
+    assert (gradients.vectors[0] == value).all()
+
+
+def test_the_gradient_of_a_weight_that_has_shrunk_is_not_read_past_its_end():
+    weight = large_weight()
+    gradients = FlatGradients([weight], plain, as_in_torch=True)
+    weight.data = weight.data[:2].clone()
+    weight.sum().backward()
+    with pytest.raises(RuntimeError, match="must match the size"):
+        gradients.collect()
+
+
+@pytest.mark.parametrize("size", [2, 256])
+@pytest.mark.parametrize("set_to_none", [True, False])
+def test_a_script_gets_the_mean_after_it_moves_its_model_to_shared_memory(size, set_to_none):
+    module = nn.Linear(size, size, bias=False)
+    gradients = FlatGradients([module.weight], plain, as_in_torch=True)
+    for step in (1, 2, 3):
+        module.zero_grad(set_to_none)
+        (step * module.weight.sum()).backward()
+        gradients.collect()
+        gradients.vectors[0].div_(2)  # The other worker's gradient is zero.
+        gradients.publish(None)
+        assert (module.weight.grad == step / 2).all()
+        module.share_memory()
+
+
+def test_the_trainer_refuses_gradients_that_have_moved_to_shared_memory(both):
+    module, gradients, _ = both
+    module.share_memory()
+    gradients.zero()
+    with pytest.raises(UserError, match="moved to shared memory during training"):
+        backward(module)
+
+
 def test_without_hooks_gradients_are_not_copied(both: Any) -> None:
     module, gradients, reference = both
     gradients.passes.close()

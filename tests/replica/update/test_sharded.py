@@ -480,3 +480,18 @@ def test_a_state_that_the_user_loads_later_is_taken() -> None:
         assert equal(earlier, replica.optimizer_state()["optimizer"])
 
     run_threads(thread_comms(2), work)
+
+
+@pytest.mark.parametrize("shape", [(), (4, 4), (100, 100)])
+@pytest.mark.parametrize(("kind", "key"), [("SGD", "momentum_buffer"), ("Adam", "exp_avg_sq")])
+def test_every_worker_refuses_loaded_state_of_the_wrong_size(kind, key, shape):
+    def work(comm):
+        options = {"momentum": 0.9} if kind == "SGD" else {}
+        rule, replica = make(comm, "sharded=on", named(kind, options))
+        go(rule, replica, range(1))
+        saved = copy.deepcopy(replica.optimizer_state()["optimizer"])
+        saved["state"][0][key] = torch.zeros(shape)
+        with pytest.raises(UserError, match=rf"shape \(61, 37\), but the loaded state '{key}'"):
+            replica.optimizer.load_state_dict(saved)
+
+    run_threads(thread_comms(2), work)

@@ -39,6 +39,18 @@ def _with_own_storage(view: torch.Tensor) -> torch.Tensor:
         return torch.from_dlpack(view)  # type: ignore[attr-defined]
 
 
+def _has_same_layout(gradient: torch.Tensor, view: torch.Tensor) -> bool:
+    """Return whether `gradient` can be copied to the CPU tensor `view` byte for byte."""
+    return (
+        gradient.is_cpu
+        and (gradient.shape, gradient.dtype) == (view.shape, view.dtype)
+        and gradient.stride() == view.stride()
+        # Autograd can return lazy tensors: zeros without memory, or values not yet negated.
+        and gradient.data_ptr() != 0
+        and not gradient.is_neg()
+    )
+
+
 class _Slot:
     """Tracks one parameter's bucket view (its slice of the flat gradient vector) during a step."""
 
@@ -46,20 +58,9 @@ class _Slot:
         self.parameter = place.tensor
         self.vector = place.vector
         self.start = place.start
-        view = place.view
-        if may_be_kept:
-            view = _with_own_storage(view)
-        self._storage = view.untyped_storage()
-        self._address = view.data_ptr()
-        if place.tensor.is_complex():
-            view = torch.view_as_complex(view)
-        self.view: torch.Tensor = view
-        self._strides = view.stride()
+        self._place = place
         self._may_be_kept = may_be_kept
-        self._own_users: int | None = None
-        """The storage's reference count without the script's references, or None if unknown."""
-        if may_be_kept and internals.works("users of a storage"):
-            self._own_users = internals.users_of(self._storage)
+        self._take_view()
         self._kept: torch.Tensor | None = None
         """The earlier gradient, which is put back after the exchange."""
         self.is_filled = False
@@ -70,6 +71,31 @@ class _Slot:
         """Whether `.grad` holds only what has arrived since the exchange of this view began."""
         self.published: torch.Tensor | None = None
         """The last averaged gradient, if it is a separate tensor instead of the bucket view."""
+
+    def _take_view(self) -> None:
+        view = self._place.view
+        if self._may_be_kept:
+            view = _with_own_storage(view)
+        self._storage = view.untyped_storage()
+        self._address = view.data_ptr()
+        if self.parameter.is_complex():
+            view = torch.view_as_complex(view)
+        self.view: torch.Tensor = view
+        self._strides = view.stride()
+        self._own_users: int | None = None
+        """The storage's reference count without the script's references, or None if unknown."""
+        if self._may_be_kept and internals.works("users of a storage"):
+            self._own_users = internals.users_of(self._storage)
+
+    def _replace_moved_view(self) -> None:
+        """Recover after `share_memory_` has moved the storage of `.grad` to other memory."""
+        if not self._may_be_kept:
+            # The whole vector has moved, and the exchange still reads its former memory.
+            raise UserError(
+                "the gradients were moved to shared memory during training, which `arignote train` "
+                "does not support. Call share_memory() on a copy of the model instead."
+            )
+        self._take_view()
 
     def _is_kept(self) -> bool:
         """Return whether the script may still hold a reference to the previous gradient."""
@@ -91,6 +117,8 @@ class _Slot:
         Args:
             is_blank: there is no gradient yet, and the exchange will write it from its factors.
         """
+        if self.view.data_ptr() != self._address:
+            self._replace_moved_view()
         gradient = self.parameter.grad
         view = self.view
         self.is_filled = True
@@ -120,7 +148,7 @@ class _Slot:
     def _copy(self, gradient: torch.Tensor) -> None:
         view = self.view
         large = view.numel() >= _LARGE and view.is_cpu and not view.is_complex()
-        if large and gradient.stride() == self._strides and gradient.dtype == view.dtype:
+        if large and _has_same_layout(gradient, view):
             # Torch's copy first reads the memory that it overwrites.
             ctypes.memmove(self._address, gradient.data_ptr(), view.nbytes)
         else:

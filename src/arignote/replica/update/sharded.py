@@ -248,11 +248,26 @@ class ShardedOptimizer:
         """Load this worker's shard from a full optimizer state dict."""
         owners = [p for group in self.optimizer.param_groups for p in group["params"]]
         whole = {id(owner): state["state"].get(i, {}) for i, owner in enumerate(owners)}
+        # Check all parameters, so that every worker raises the same error.
+        for index, owner in enumerate(owners):
+            if id(owner) in self._places:
+                _check_shapes(whole[id(owner)], owner, index)
         self._own.state.clear()
         for pieces in self._groups:
             for piece in pieces:
                 if saved := whole[id(piece.owner)]:
                     self._own.state[piece.tensor] = _state_of_piece(saved, piece)
+
+
+def _check_shapes(whole: Mapping[str, Any], parameter: torch.Tensor, index: int) -> None:
+    """Refuse state of the wrong shape, which PyTorch loads and the fused update would overrun."""
+    for key, value in whole.items():
+        if key not in _SCALARS and value.numel() != parameter.numel():
+            raise UserError(
+                f"parameter {index} of the optimizer has shape {tuple(parameter.shape)}, but the "
+                f"loaded state {key!r} has shape {tuple(value.shape)}. Load state that was saved "
+                "for the same parameters, in the same order."
+            )
 
 
 def _state_of_piece(whole: Mapping[str, Any], piece: _Piece) -> dict[str, Any]:
