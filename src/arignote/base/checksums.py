@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import xxhash
 
-from arignote.base.internals import plain_parts
+from arignote.base.internals import materialized, plain_parts
 from arignote.base.lazy import torch
 
 
@@ -22,6 +22,6 @@ def checksum_of(tensors: Iterable[torch.Tensor]) -> int:
     digest = xxhash.xxh3_64()
     for tensor in tensors:
         for part in plain_parts(tensor):
-            host = part.detach().cpu().contiguous()
+            host = materialized(part).detach().cpu().contiguous()
             digest.update(memory_of(host))
     return digest.intdigest()

@@ -182,6 +182,7 @@ class CommonVector:
         os.close(opened)
         self.common = torch.frombuffer(shared, dtype=vector.dtype)
         self.private_view = torch.frombuffer(self._private, dtype=vector.dtype)
+        self._address = self.private_view.data_ptr()
         if comm.rank == 0:
             self.common.copy_(vector)
         comm.synchronize(_WHAT)
@@ -190,7 +191,16 @@ class CommonVector:
         """Copy this worker's changes in `part` to shared memory, and discard its other changes.
 
         Each worker publishes its own part, and then all workers must synchronize.
+
+        Raises:
+            UserError: `share_memory_` has moved `private_view`, which then misses all updates.
         """
+        if self.private_view.data_ptr() != self._address:
+            raise UserError(
+                "the weights were moved during training, by share_memory() or by sending them to "
+                "another process, so the sharded optimizer cannot update them. Share or send a "
+                "copy of the weights, or pass --rule bsp:sharded=off."
+            )
         if self._was_written():
             self.common[part] = self.private_view[part]
             # Drop the copied pages: `private_view` shows the common memory again.

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from lazy_gradients import LAZY_GRADIENTS
 from torch import nn
 
 from arignote.base.errors import UserError
@@ -227,13 +228,7 @@ def large_weight():
     return nn.Parameter(torch.ones(256, 256))
 
 
-@pytest.mark.parametrize(
-    ("make", "value"),
-    [
-        pytest.param(lambda w: torch.autograd.grad(w.sgn().sum(), w)[0], 0, id="no memory"),
-        pytest.param(lambda w: torch._neg_view(w.detach()), -1, id="negated"),
-    ],
-)
+@pytest.mark.parametrize(("make", "value"), LAZY_GRADIENTS)
 def test_a_lazy_gradient_is_copied_by_value(make, value):
     weight = large_weight()
     gradients = FlatGradients([weight], plain, as_in_torch=True)
@@ -273,6 +268,17 @@ def test_the_trainer_refuses_gradients_that_have_moved_to_shared_memory(both):
     gradients.zero()
     with pytest.raises(UserError, match="moved to shared memory during training"):
         backward(module)
+
+
+def test_gradients_that_are_not_exchanged_may_move_to_shared_memory(both):
+    module, gradients, reference = both
+    gradients.passes.close()
+    module.share_memory()
+    gradients.zero()
+    for one in (module, reference):
+        backward(one)
+    gradients.collect()
+    assert torch.equal(module.scale.grad, reference.scale.grad) and not module.unused.grad.any()
 
 
 def test_without_hooks_gradients_are_not_copied(both: Any) -> None:

@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 import torch
+from lazy_gradients import LAZY_GRADIENTS
 from torch.optim import SGD, Adam, AdamW
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
@@ -73,3 +74,11 @@ def test_the_state_of_other_parameters_is_refused():
     reordered.optimizer.load_state_dict(saved.optimizer.state_dict())
     with pytest.raises(RuntimeError, match="shape"):
         reordered.update()
+
+
+@pytest.mark.parametrize(("make", "value"), LAZY_GRADIENTS)
+def test_a_lazy_gradient_is_applied_by_value(make, value):
+    weight = torch.zeros(one_pass.MIN_ELEMENTS, requires_grad=True)
+    weight.grad = make(weight)
+    one_pass.step(SGD([weight], lr=1.0))
+    assert (weight == -value).all()

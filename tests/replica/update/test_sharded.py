@@ -495,3 +495,21 @@ def test_every_worker_refuses_loaded_state_of_the_wrong_size(kind, key, shape):
             replica.optimizer.load_state_dict(saved)
 
     run_threads(thread_comms(2), work)
+
+
+@pytest.mark.parametrize("option", ["sharded=on", "sharded=off"])
+def test_weights_that_were_sent_to_another_process_are_trained_or_refused(option):
+    def work(comm, is_sent):
+        rule, replica = make(comm, option, adam)
+        go(rule, replica, range(1))
+        for tensor in replica.module.state_dict().values() if is_sent else ():
+            tensor.share_memory_()  # This is what a multiprocessing queue does.
+        if is_sent and option == "sharded=on":
+            with pytest.raises(UserError, match="the weights were moved during training"):
+                go(rule, replica, range(1, 3))
+            return None
+        go(rule, replica, range(1, 3))
+        return weights(replica)
+
+    sent, kept = (run_threads(thread_comms(2), lambda c, s=s: work(c, s)) for s in (True, False))
+    assert option == "sharded=on" or equal(sent[0], kept[0])

@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 import torch
 from attached_run import Run, attach_to, build, flat, on_workers
+from lazy_gradients import LAZY_GRADIENTS
 from torch import nn
 from torch.optim import SGD, Adam, AdamW, RMSprop
 
@@ -141,3 +142,19 @@ def test_the_lower_bits_of_16_bit_weights_are_restored_also_from_0_3_0():
         return found - wanted
 
     assert not on_workers(work, 2).any()
+
+
+@pytest.mark.parametrize(("make", "value"), LAZY_GRADIENTS)
+def test_the_kernel_gets_a_lazy_gradient_in_real_memory(make, value):
+    module = nn.Linear(5, 3, bias=False)
+    optimizer = SGD(module.parameters(), lr=0.1)
+    replica = ModuleReplica(
+        module, [optimizer], allocate=plain_vector, gradients=False, weights=True, in_place=True
+    )
+    finder, tensors = Finder(replica), replica._tensors()
+    module.weight.grad = make(module.weight)
+    finder.before_step(replica, tensors)
+    optimizer.step()
+    (gradient,) = finder.after_step(replica, tensors, Layouts(tensors)).seconds
+    # Unlike torch's operators, NumPy sees only the memory.
+    assert (gradient.numpy() == value).all()

@@ -36,7 +36,7 @@ for module, new, old in (
     if not hasattr(module, new):
         setattr(module, new, getattr(module, old))
 
-# Gloo fails these in torch 2.8, also without Arignote. The last one changes a group's timeout.
+# Gloo fails these in torch 2.8, also without Arignote. `missing_worker` changes a group's timeout.
 NOT_IN_OLD_GLOO = "broadcast complex|reduce_scatter (PRODUCT|MIN|MAX)|inputs_in_gaps|missing_worker"
 FLOATS = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 INTEGERS = (torch.int8, torch.uint8, torch.int32, torch.int64)

@@ -55,6 +55,17 @@ def is_wrapper(tensor: torch.Tensor) -> bool:
         return tensor.data_ptr() in (0, tensor.storage_offset() * tensor.element_size())
 
 
+def materialized(tensor: torch.Tensor) -> torch.Tensor:
+    """Return `tensor`, or a copy if its memory does not hold its values.
+
+    Autograd can return lazy tensors: zeros without memory (from `sgn`), and views that are still to
+    be negated or conjugated. Call this before you read a gradient through its address.
+    """
+    if tensor._is_zerotensor():
+        return torch.zeros_like(tensor)
+    return tensor.resolve_conj().resolve_neg() if tensor.is_neg() or tensor.is_conj() else tensor
+
+
 def plain_parts(tensor: torch.Tensor) -> list[torch.Tensor]:
     """Return the dense tensors that store the data of `tensor`, unwrapping any subclasses."""
     if not is_wrapper(tensor):

@@ -32,23 +32,15 @@ _LARGE = 1 << 16
 _WHAT = "the gradients of a step"
 
 
+def _layout_of(tensor: torch.Tensor) -> tuple[object, ...]:
+    return tensor.device, tensor.dtype, tensor.shape, tensor.stride()
+
+
 def _with_own_storage(view: torch.Tensor) -> torch.Tensor:
     """Return an alias of `view` with a separate storage object, so references can be counted."""
     # Torch only exports tensors of the current device.
     with accelerator.using(view.device):
         return torch.from_dlpack(view)  # type: ignore[attr-defined]
-
-
-def _has_same_layout(gradient: torch.Tensor, view: torch.Tensor) -> bool:
-    """Return whether `gradient` can be copied to the CPU tensor `view` byte for byte."""
-    return (
-        gradient.is_cpu
-        and (gradient.shape, gradient.dtype) == (view.shape, view.dtype)
-        and gradient.stride() == view.stride()
-        # Autograd can return lazy tensors: zeros without memory, or values not yet negated.
-        and gradient.data_ptr() != 0
-        and not gradient.is_neg()
-    )
 
 
 class _Slot:
@@ -60,7 +52,7 @@ class _Slot:
         self.start = place.start
         self._place = place
         self._may_be_kept = may_be_kept
-        self._take_view()
+        self.take_view()
         self._kept: torch.Tensor | None = None
         """The earlier gradient, which is put back after the exchange."""
         self.is_filled = False
@@ -72,7 +64,8 @@ class _Slot:
         self.published: torch.Tensor | None = None
         """The last averaged gradient, if it is a separate tensor instead of the bucket view."""
 
-    def _take_view(self) -> None:
+    def take_view(self) -> None:
+        """Create the bucket view from the flat vector, and record its address."""
         view = self._place.view
         if self._may_be_kept:
             view = _with_own_storage(view)
@@ -87,15 +80,10 @@ class _Slot:
         if self._may_be_kept and internals.works("users of a storage"):
             self._own_users = internals.users_of(self._storage)
 
-    def _replace_moved_view(self) -> None:
-        """Recover after `share_memory_` has moved the storage of `.grad` to other memory."""
-        if not self._may_be_kept:
-            # The whole vector has moved, and the exchange still reads its former memory.
-            raise UserError(
-                "the gradients were moved to shared memory during training, which `arignote train` "
-                "does not support. Call share_memory() on a copy of the model instead."
-            )
-        self._take_view()
+    @property
+    def has_moved(self) -> bool:
+        """Whether `share_memory_` has moved the storage of the bucket view to other memory."""
+        return self.view.data_ptr() != self._address
 
     def _is_kept(self) -> bool:
         """Return whether the script may still hold a reference to the previous gradient."""
@@ -117,8 +105,6 @@ class _Slot:
         Args:
             is_blank: there is no gradient yet, and the exchange will write it from its factors.
         """
-        if self.view.data_ptr() != self._address:
-            self._replace_moved_view()
         gradient = self.parameter.grad
         view = self.view
         self.is_filled = True
@@ -148,7 +134,9 @@ class _Slot:
     def _copy(self, gradient: torch.Tensor) -> None:
         view = self.view
         large = view.numel() >= _LARGE and view.is_cpu and not view.is_complex()
-        if large and _has_same_layout(gradient, view):
+        if large:
+            gradient = internals.materialized(gradient)
+        if large and _layout_of(gradient) == _layout_of(view):
             # Torch's copy first reads the memory that it overwrites.
             ctypes.memmove(self._address, gradient.data_ptr(), view.nbytes)
         else:
@@ -254,6 +242,7 @@ class FlatGradients:
         if not self._as_in_torch:
             _refuse_sparse(parameter.grad)
         if self.listener is None or not is_last:
+            self._follow_move(slot)
             slot.fill()
             # The model's code may still replace the gradient, so `collect` checks it again.
             slot.is_filled = self._as_in_torch
@@ -269,7 +258,20 @@ class FlatGradients:
         if self.factors:
             factors = self.factors.get(id(slot.parameter))
             is_blank = factors is not None and factors.seal().is_blank
+        self._follow_move(slot)
         slot.fill(is_blank=is_blank)
+
+    def _follow_move(self, slot: _Slot) -> None:
+        if not slot.has_moved:
+            return
+        # A script's `.grad` has its own storage object. Otherwise, the whole vector has moved, and
+        # the exchange may still read its former memory.
+        if self.copies and not self._as_in_torch:
+            raise UserError(
+                "the gradients were moved to shared memory during training, which `arignote train` "
+                "does not support. Call share_memory() on a copy of the model instead."
+            )
+        slot.take_view()
 
     def some_values(self, parameter: torch.Tensor) -> torch.Tensor:
         """Return a small sample of a parameter's local gradient. Call this before `arrived`."""

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from arignote.base.internals import materialized
 from arignote.base.jit import jit, jit_contract
 from arignote.comm.row_mean import mean_of_block
 
@@ -179,20 +180,20 @@ def step(optimizer: torch.optim.Optimizer) -> None:
         return
     for group, parameter in trained:
         state = optimizer.state.get(parameter, {})
-        rows = _flat(parameter.grad)[None]
+        rows = _flat(materialized(parameter.grad))[None]
         update(type(optimizer), group, parameter, state, rows, 0)
         if state:
             optimizer.state[parameter] = state
 
 
 def _is_plain(parameter: torch.Tensor, state: Mapping[str, Any]) -> bool:
-    """Return whether a parameter and its state are safe for the kernels, which check no bounds."""
+    """Return whether the kernels, which check no bounds, can safely update this parameter."""
     return parameter.dtype in (torch.float32, torch.float64) and all(
         torch.is_tensor(value)
         and value.is_cpu
         and value.is_contiguous()
         and (value.shape, value.dtype) == (parameter.shape, parameter.dtype)
-        for value in (parameter, *(state[key] for key in state if key != "step"))
+        for value in (parameter, parameter.grad, *(state[key] for key in state if key != "step"))
     )
 
 

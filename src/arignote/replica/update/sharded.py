@@ -251,7 +251,7 @@ class ShardedOptimizer:
         # Check all parameters, so that every worker raises the same error.
         for index, owner in enumerate(owners):
             if id(owner) in self._places:
-                _check_shapes(whole[id(owner)], owner, index)
+                _check_sizes(whole[id(owner)], owner, index)
         self._own.state.clear()
         for pieces in self._groups:
             for piece in pieces:
@@ -259,8 +259,11 @@ class ShardedOptimizer:
                     self._own.state[piece.tensor] = _state_of_piece(saved, piece)
 
 
-def _check_shapes(whole: Mapping[str, Any], parameter: torch.Tensor, index: int) -> None:
-    """Refuse state of the wrong shape, which PyTorch loads and the fused update would overrun."""
+def _check_sizes(whole: Mapping[str, Any], parameter: torch.Tensor, index: int) -> None:
+    """Raise a UserError if loaded state has the wrong size.
+
+    PyTorch does not check this, and the fused update would access memory out of bounds.
+    """
     for key, value in whole.items():
         if key not in _SCALARS and value.numel() != parameter.numel():
             raise UserError(
