@@ -115,7 +115,8 @@ EXTRAS := mpi,demo,onnx,hf,parquet,frameworks,tensorboard,wandb,mlflow,optuna,ja
 # Our lowest MLflow imports pkg_resources, and our lowest wandb fails if GitPython rejects an old git.
 OLD_ENOUGH := 'click==8.1.*' 'pyarrow<21' 'setuptools<81' 'gitpython<3.2'
 LIST   := selection
-listed = $(or $(TESTS),$(shell grep -E '^(tests/|--deselect=)' tests/support/versions/$(LIST).txt))
+listed = $(or $(TESTS),$(shell grep -E '^(tests/|--deselect=)' tests/support/versions/$(LIST).txt),\
+  $(error there is no list of tests named $(LIST); use LIST=selection or LIST=patches))
 # Other versions may warn, so the tests do not treat warnings as errors there.
 check = set -f; PYTHONDONTWRITEBYTECODE= $(1)/bin/python -m pytest -o filterwarnings= $(REPORTED)
 
@@ -139,7 +140,7 @@ test-newest: setup-newest $(NEWEST)/deepspeed
 test-cuda: setup-newest $(NEWEST)/deepspeed
 	$(NEWEST)/bin/python tests/support/cuda_stand_in/install.py
 	export PYTORCH_STAND_IN_GPUS=2; $(call check,$(NEWEST)) -n $(JOBS) $(call marked,emulator) \
-	  $(if $(filter tests/%,$(TESTS)),,tests/cuda tests/gpu) $(TESTS)
+	  $(if $(filter tests/% ./tests/%,$(TESTS)),,tests/cuda tests/gpu) $(TESTS)
 
 $(LOWEST)/.ready: pyproject.toml
 	@echo "setting up $(LOWEST) (a few minutes, 9 GB)"

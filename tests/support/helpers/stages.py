@@ -124,7 +124,7 @@ def main(folder, *names, root=ROOT):
             (result := folder / f"{name}.json").unlink(missing_ok=True)
             result.write_text(json.dumps(run_stage(name, folder, root)))
     except KeyboardInterrupt:
-        say("Interrupted. Run the same command again to resume.")
+        say(f"Interrupted. To resume, pass STAGES='{' '.join(names[number - 1 :])}'.")
         return 130
     finally:
         print_summary(folder)
