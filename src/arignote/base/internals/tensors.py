@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache
+from itertools import chain, compress, repeat
+from operator import is_not
 from typing import Any, TypeVar
 
 from arignote.base.internals.assumptions import assumption, small_parameter
@@ -64,6 +66,15 @@ def materialized(tensor: torch.Tensor) -> torch.Tensor:
     if tensor._is_zerotensor():
         return torch.zeros_like(tensor)
     return tensor.resolve_conj().resolve_neg() if tensor.is_neg() or tensor.is_conj() else tensor
+
+
+def all_materialized(tensors: Sequence[torch.Tensor | None]) -> Sequence[torch.Tensor | None]:
+    """Apply `materialized` to each tensor, without a Python call per tensor if none is lazy."""
+    present = list(compress(tensors, map(is_not, tensors, repeat(None))))
+    checks = torch.Tensor._is_zerotensor, torch.Tensor.is_neg, torch.Tensor.is_conj
+    if not any(chain.from_iterable(map(map, checks, repeat(present)))):
+        return tensors
+    return [None if one is None else materialized(one) for one in tensors]
 
 
 def plain_parts(tensor: torch.Tensor) -> list[torch.Tensor]:

@@ -40,4 +40,7 @@ class Mirror:
         """Start copying a row to the host after the queued work; return completion events."""
         self._stream.follow()
         host = self._host[row]
-        return [self._stream.copy_(host[part], self.buffer[row, part]) for part in self._written]
+        copies = []
+        for part in self._written:
+            copies.append(self._stream.copy_(host[part], self.buffer[row, part]))
+        return copies

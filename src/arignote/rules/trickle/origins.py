@@ -29,7 +29,7 @@ from torch import Tensor
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from arignote.base import accelerator, internals
-from arignote.base.internals import materialized
+from arignote.base.internals import all_materialized
 from arignote.replica.base import Replica
 from arignote.replica.groups import Groups
 from arignote.replica.views import local_parts
@@ -170,7 +170,7 @@ def _from_state(groups: Groups, decay_rates: npt.NDArray[Any], layouts: Layouts)
     if gradients is not wholes:
         gradients = [None if one is None or not one.numel() else one for one in gradients]
     if is_sgd:
-        gradients = [None if one is None else materialized(one) for one in gradients]
+        gradients = all_materialized(gradients)
     on_cpu = torch.device("cpu")
     recipes = [_Recipe()]
     numbers: dict[object, int] = {}  # The index in `recipes` for each kind of tensor.

@@ -92,12 +92,12 @@ class Vector:
 
     def update(self, windows: Sequence[range], work: Callable[[int, Tensor, Tensor], None]) -> None:
         """Call `work(index, common, lower_bits)` on the device for each range in `windows`."""
-        state = self.common, self.lower_bits
         if self.windows is not None:
-            self.windows.update(state, windows, work)
+            self.windows.update((self.common, self.lower_bits), windows, work)
             return
         for number, window in enumerate(windows):
-            work(number, *(one[window.start : window.stop] for one in state))
+            part = slice(window.start, window.stop)
+            work(number, self.common[part], self.lower_bits[part])
 
     def wait(self) -> None:
         """Wait for pending copies of the state to host memory, so that it is safe to access."""

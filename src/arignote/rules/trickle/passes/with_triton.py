@@ -143,7 +143,8 @@ def upload(device: torch.device, *arrays: npt.NDArray[Any]) -> list[Tensor]:
     for start, array in zip(starts, arrays, strict=True):
         np.ndarray(array.shape, array.dtype, memory, start)[:] = array
     there = pinned.to(device, non_blocking=True)
-    return [
-        there[start : start + array.nbytes].view(getattr(torch, array.dtype.type.__name__))
-        for start, array in zip(starts, arrays, strict=True)
-    ]
+    tensors = []
+    for start, array in zip(starts, arrays, strict=True):
+        dtype = getattr(torch, array.dtype.type.__name__)
+        tensors.append(there[start : start + array.nbytes].view(dtype))
+    return tensors
