@@ -77,7 +77,7 @@ def check_all_gather_refuses_on_all_workers():
     fits = torch.zeros(2, 3, requires_grad=True)
     for other, words in [
         (torch.zeros(2, 4), r"worker 0 passed shape \(2, 3\) .* float32, but worker 1 .* \(2, 4\)"),
-        (torch.zeros(2), r"worker 1 shape \(2,\)"),
+        (torch.zeros(2), r"worker 1 passed shape \(2,\)"),
         (torch.zeros(2, 3).double(), "dtype float64. Only the first dimension may differ"),
         (torch.tensor(1.0), r"worker 1 passed a zero-dimensional tensor.*tensor\[None\]"),
         (torch.zeros(2, 3).to_sparse(), "worker 1 passed a sparse"),
