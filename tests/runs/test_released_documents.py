@@ -35,7 +35,7 @@ from arignote.tools.doctor import self_test, without_ssh
 
 ROOT = Path(__file__).parents[2]
 RELEASES = ("ca5bfa8", "b4032a4", "e36254d8", "a5c4da92", "317d2b65", "1371dbc2", "7facc08c")
-RELEASES += ("e0b3fd42", "ea12dc66", "bd396e4a", "64c900c2", "0806e4c4")
+RELEASES += ("e0b3fd42", "ea12dc66", "bd396e4a", "64c900c2", "0806e4c4", "8f141868")
 PAGE = r"README\.md|CONTRIBUTING\.md|docs/(recipes/)?[\w-]+\.md"
 pytestmark = pytest.mark.slow
 

@@ -28,6 +28,7 @@ COMMITS = {
     "0.9.0": "bd396e4a",
     "0.10.0": "64c900c2",
     "0.11.0": "0806e4c4",
+    "0.12.0": "8f141868",
 }
 SINCE_0_8 = pytest.mark.parametrize("version", list(COMMITS)[1:])
 SINCE_0_9 = pytest.mark.parametrize("version", list(COMMITS)[2:])

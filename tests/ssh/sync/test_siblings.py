@@ -189,7 +189,7 @@ def test_a_sibling_that_is_never_copied_gets_a_line(site, disk):
         "",
         *(
             pytest.param(one, marks=pytest.mark.slow)
-            for one in ("bd396e4a", "64c900c2", "0806e4c4")
+            for one in ("bd396e4a", "64c900c2", "0806e4c4", "8f141868")
         ),
     ],
 )

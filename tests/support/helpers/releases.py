@@ -20,6 +20,7 @@ COMMITS = {
     "3-0.9.0": "bd396e4a",
     "3-0.10.0": "64c900c2",
     "3-0.11.0": "0806e4c4",
+    "3-0.12.0": "8f141868",
 }
 """Keyed by the archive name after `format-`. The key 3 is a prerelease version of format 3."""
 NEWEST = list(COMMITS)[-1]
@@ -73,6 +74,7 @@ ADDED["3-0.11.0"] = ADDED["3-0.10.0"] | {
     # Only the stored option is new. The state is saved in the same way wherever it is kept.
     "trickle-host": {"run.rule": "trickle:one_in=5,delay=2,state=host", **_ADAMW},
 }
+ADDED["3-0.12.0"] = ADDED["3-0.11.0"]
 
 
 class DeepSpeedRuns(NamedTuple):
@@ -100,6 +102,7 @@ DEEPSPEED_RUNS = {
 DEEPSPEED = {
     "3-0.10.0-deepspeed": ["qsgd"],
     "3-0.11.0-deepspeed": ["qsgd", "trickle"],
+    "3-0.12.0-deepspeed": ["qsgd", "trickle"],
 }
 """The archives with DeepSpeed checkpoints, and the keys of `DEEPSPEED_RUNS` that each contains."""
 
