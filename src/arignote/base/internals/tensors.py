@@ -70,9 +70,9 @@ def materialized(tensor: torch.Tensor) -> torch.Tensor:
 
 def all_materialized(tensors: Sequence[torch.Tensor | None]) -> Sequence[torch.Tensor | None]:
     """Apply `materialized` to each tensor, without a Python call per tensor if none is lazy."""
-    present = list(compress(tensors, map(is_not, tensors, repeat(None))))
+    present: list[Any] = list(compress(tensors, map(is_not, tensors, repeat(None))))
     checks = torch.Tensor._is_zerotensor, torch.Tensor.is_neg, torch.Tensor.is_conj
-    if not any(chain.from_iterable(map(map, checks, repeat(present)))):
+    if not any(chain(*[map(check, present) for check in checks])):
         return tensors
     return [None if one is None else materialized(one) for one in tensors]
 
