@@ -1,1 +1,0 @@
-"""Start training runs with Theano-MPI's Python API or its session.cfg files."""
