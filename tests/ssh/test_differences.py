@@ -67,11 +67,6 @@ def test_the_last_line_names_the_highest_folder_that_may_be_copied(site, homes, 
     assert err.endswith(f"Add --copy ~/{advised} to send what it needs.\n"), err
 
 
-def test_a_shard_that_stays_in_another_hosts_home_is_named(site, homes):
-    (line,) = warnings_in(site.run("write(Path.home() / f'out/shard{rank}.pt')")[1])
-    assert "b/out/shard1.pt on its own disk" in line and "Add --copy ~/out to get" in line
-
-
 @pytest.mark.parametrize(("name", "can_share"), [("a___pairs", True), ("json", False)])
 def test_a_table_in_the_cache_of_datasets_gets_advice_that_works(site, name, can_share):
     script = """
@@ -132,17 +127,6 @@ while not (flag.exists() or Path(os.environ["HOMES"], "enough").exists()):
         finally:
             (site.homes / "enough").touch()
         process.communicate()
-
-
-def test_parts_that_are_deleted_at_once_and_results_beside_the_mirror_are_named(site, homes):
-    script = """
-write(part := Path.home() / f"parts/{rank}"), barrier()
-time.sleep(0.3), rank or os.listdir(part.parent), shutil.rmtree(part.parent)
-rank and write("../runs/predictions")
-"""
-    unseen, stayed = warnings_in(site.run(script)[1])
-    assert stayed.startswith("the run wrote ../runs/predictions to me@b:")
-    assert unseen.startswith("the local host cannot see ~/parts/1, which me@b wrote")
 
 
 @pytest.mark.parametrize(

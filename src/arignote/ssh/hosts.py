@@ -25,6 +25,7 @@ from arignote.ssh.python import program
 from arignote.ssh.python.choice import Pythons
 from arignote.ssh.python.differences import Differences
 from arignote.ssh.python.failed_imports import FailedImports
+from arignote.ssh.remedy import Inputs
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -63,7 +64,8 @@ class Hosts:
         self.by_name = self._new_connections(names)
         self._former: set[str] = set()
         """The tags of the agents whose connections we have abandoned."""
-        self._on_event = on_event
+        self._listeners = [on_event]
+        self.inputs = Inputs()
         self._pythons, self.misses = (
             Pythons(settings, console),
             program.MissingVariables(settings, console),
@@ -204,6 +206,10 @@ class Hosts:
 
         return list(self.each(call, self.answering).values())
 
+    def listen(self, listener: Callable[[Event], None]) -> None:
+        """Call `listener` in the main thread for every event from now on. It must not block."""
+        self._listeners.append(listener)
+
     def poll(self, seconds: float = 0.0) -> None:
         """Wait up to `seconds` for an event, then handle all pending events."""
         with suppress(queue.Empty):
@@ -217,7 +223,8 @@ class Hosts:
         self.differences.hear(event)
         self.misses.hear(event)
         self.imports.hear(event)
-        self._on_event(event)
+        for listener in self._listeners:
+            listener(event)
 
     def _show_crashes(self) -> None:
         for connection in self.connections:
