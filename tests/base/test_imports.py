@@ -55,16 +55,18 @@ assert {target} in registry.applied.values(), registry.applied
 
 
 @pytest.mark.cold
-def test_a_script_that_probes_for_mpi_survives_a_machine_without_it(tmp_path):
-    script = """
-import torch
-for expected in (ImportError, RuntimeError):
-    try:
-        from mpi4py import MPI
-    except expected as error:
-        print(str(error).splitlines()[0])
-"""
-    variables = os.environ | {"MPI4PY_LIBMPI": str(tmp_path / "libmpi.so")}
-    variables.pop("MPI4PY_MPIABI", None)
-    output = subprocess.check_output([sys.executable, "-c", script], env=variables, text=True)
-    assert output.splitlines() == ["cannot load MPI library"] * 2
+@pytest.mark.parametrize(
+    ("code", "variables", "expected"),
+    [
+        ("import torch", {}, "None"),
+        ("import torch", {"ARIGNOTE_RULE": "qsgd"}, "1"),
+        ("import arignote", {"ARIGNOTE_WORKERS": "2"}, "1"),
+        ("import arignote", {"ARIGNOTE_CONTROL": "/run", "THP_MEM_ALLOC_ENABLE": "0"}, "0"),
+        ("from arignote import attach", {}, "1"),
+    ],
+)
+def test_only_a_run_gets_huge_pages(code, variables, expected):
+    outside = {k: v for k, v in os.environ.items() if not k.startswith(("THP_", "ARIGNOTE_"))}
+    code += "; import os; print(os.environ.get('THP_MEM_ALLOC_ENABLE'))"
+    output = subprocess.check_output([sys.executable, "-c", code], env=outside | variables)
+    assert output.decode().strip() == expected

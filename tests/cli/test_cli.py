@@ -319,10 +319,7 @@ class TestDoctor:
             "doctor", "-c", "run.toml", "--set", "launch.threads=3", "--json", *self.OVER_MPI
         )
         assert code == (1 if found.advice else 0)
-        printed, expected = json.loads(out), found.report.model_dump()
-        assert printed["hosts"]["h0"].items() >= expected["hosts"]["h0"].items()
-        assert printed.items() >= {**expected, "hosts": printed["hosts"]}.items()
-        assert printed["facts"]["torch"] == printed["hosts"]["h0"]["packages"]["torch"] == "2.13.0"
+        assert json.loads(out) == found.report.model_dump()
         [(settings, _)] = found.calls
         assert (settings.hosts, settings.threads) == (["a:1", "b:1"], 3)
 

@@ -242,7 +242,7 @@ def test_the_doctor_trains_over_every_route_and_with_the_defaults(real):
     assert runs["train with a restart"]["how"] == "from the copy in memory"
     assert runs["trickle"]["difference"] < 1e-2 and "fused AdamW" in runs["trickle"]["how"]
     assert runs["a DDP script"]["difference"] < 1e-2
-    assert runs["auto after its hand-over"]["how"].endswith("with trickle")
+    assert runs["auto after switching to trickle"]["how"].endswith("with trickle")
     assert {"qsgd's kernels on localhost, cuda:0", "auto with qsgd"} <= runs.keys()
     tried = {route for route, found in routes.items() if found.get("resumes")}
     assert tried | {"nccl"} == routes.keys()

@@ -17,6 +17,7 @@ from arignote.launch.flavors.mpich import MPICH, IntelMPI
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm, start_beside, usable_pmi
 from arignote.launch_common import placement
+from arignote.ssh.job import uses_ssh
 
 OPEN_MPI = "mpirun (Open MPI) 5.0.11\n\nReport bugs to https://www.open-mpi.org/community/help/"
 HYDRA = "HYDRA build details:\n    Version:                                 5.0.2\n    CC: gcc"
@@ -69,7 +70,17 @@ def test_no_mpi(machine):
     with pytest.raises(UserError) as caught:
         find_launcher(TWO)
     assert str(caught.value) == NO_MPI
-    assert "pip install openmpi" in NO_MPI
+    assert "pip install mpi4py openmpi" in NO_MPI
+
+
+@pytest.mark.parametrize("launcher", ["mpirun", "srun"])
+def test_a_launcher_without_mpi4py_is_no_mpi(machine, monkeypatch, launcher):
+    machine.program("mpirun", OPEN_MPI)
+    machine.program("srun", "pmix")
+    monkeypatch.setitem(sys.modules, "mpi4py", None)
+    with pytest.raises(UserError, match=r"cluster's own MPI .* `pip install mpi4py`"):
+        find_launcher(Launch(workers=2, launcher=launcher))
+    assert uses_ssh(TWO, None)
 
 
 @pytest.mark.parametrize(

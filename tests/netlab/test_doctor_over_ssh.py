@@ -123,7 +123,7 @@ def test_auto_trains_through_a_hand_over(doctor, netlab, hosts, setup, rule, not
             row = runs[f"{name}'s kernels on {host.partition(':')[0]}, cpu"]
             assert row == {"difference": 0, "how": "Numba"}
     assert runs["auto with qsgd"]["difference"] > 0
-    assert runs["auto after its hand-over"]["how"].endswith(f" with {rule}")
+    assert runs["auto after switching to trickle"]["how"].endswith(f" with {rule}")
     for note in notes:
         assert any(note in line for line in found["notes"])
     names = [host.partition(":")[0] for host in hosts.split(",")]

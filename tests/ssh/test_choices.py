@@ -31,7 +31,7 @@ TWO = {"hosts": ["a", "b"], "workers": 2}
         ({**TWO, "launcher": "mpirun"}, "auto", False, False),
         ({**TWO, "launcher": "ssh"}, "bsp", True, True),
         ({"workers": 2}, "auto", False, True),
-        ({"workers": 2}, None, False, False),
+        ({"workers": 2}, None, False, True),
         ({}, "auto", False, False),
     ],
 )

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from arignote.base import control, env_vars
-from arignote.base.errors import UserError
+from arignote.base.errors import INSTALL_MPI, UserError
 from arignote.comm import connect_mode
 from arignote.comm.rendezvous import (
     Rendezvous,
@@ -175,7 +175,7 @@ def require_mpi(comm: Communicator, feature: str, instead: str) -> None:
         raise UserError(
             f"{feature} requires MPI, but the {comm.size} workers were started without it (for "
             f"example, by torchrun). Start them with `arignote run -n {comm.size} SCRIPT`, or "
-            f"{instead}."
+            f"{instead}. {INSTALL_MPI}"
         )
 
 

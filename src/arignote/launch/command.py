@@ -20,7 +20,7 @@ from pathlib import Path
 
 from arignote.base import env_vars, outage
 from arignote.base.devices import DEVICES_VARIABLE, any_accelerator
-from arignote.base.errors import UserError
+from arignote.base.errors import INSTALL_MPI, UserError
 from arignote.comm.link_rate import LINK_VARIABLE
 from arignote.config.settings import Launch
 from arignote.launch.flavors.base import Direct, Flavor, Job
@@ -28,14 +28,14 @@ from arignote.launch.flavors.mpich import MPICH, RENAMED_MPICH, IntelMPI
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm, usable_pmi, wanted_pmi
 from arignote.launch_common.hosts import is_here, refuse_inside_srun
-from arignote.launch_common.mpirun import find_mpirun
+from arignote.launch_common.mpirun import find_mpirun, has_mpi4py
 from arignote.launch_common.placement import Placement, devices_here, place
 from arignote.launch_common.slurm_gpus import for_daemons
 from arignote.launch_common.variables import asked_variables, for_other_hosts, secrets_left
 
 NO_MPI = (
-    "no MPI found: there is no mpirun or mpiexec in this Python environment or on PATH. Run `pip "
-    "install openmpi`, or load your cluster's MPI module. A single worker (-n 1) does not need MPI."
+    "no MPI found: this command needs the mpi4py package, and mpirun or mpiexec in this Python "
+    f"environment or on PATH. {INSTALL_MPI} A single worker (-n 1) does not need MPI."
 )
 _LEAST_SHARED_BYTES = 16 * 2**20
 """The size of Open MPI's shared memory segments."""
@@ -211,6 +211,8 @@ def find_launcher(settings: Launch) -> FoundLauncher:
     alone = settings.workers == 1 and not settings.hosts and not settings.hostfile
     if alone and not _outside_our_nodes():
         return FoundLauncher("", Direct(), "", "")
+    if not (alone or has_mpi4py()):
+        raise UserError(NO_MPI)
     mpirun = find_mpirun(settings)
     asked = settings.launcher == "srun"
     if asked or (settings.launcher == "auto" and "SLURM_JOB_ID" in os.environ):

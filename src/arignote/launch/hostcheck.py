@@ -187,7 +187,6 @@ def _hosts_to_ask(settings: Launch) -> list[str]:
     return [] if all(map(is_here, hosts)) else hosts
 
 
-# Launchers of other releases run this module too, to learn that the versions differ.
 if __name__ == "__main__":
     facts = collect_facts(with_torch="--with-torch" in sys.argv, others=sys.argv[2:])
     sys.stdout.write(f"\n{facts.model_dump_json()}\n")

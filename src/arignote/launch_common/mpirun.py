@@ -5,14 +5,20 @@ from __future__ import annotations
 import os
 import shutil
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 from arignote.base.errors import UserError
 from arignote.config.settings import Launch
 
 
+def has_mpi4py() -> bool:
+    """Return whether mpi4py is installed. Without it, the workers cannot use any MPI."""
+    return find_spec("mpi4py") is not None
+
+
 def find_mpirun(settings: Launch) -> str | None:
-    """Return the path of the MPI launcher, or None if none is installed."""
+    """Return the path of the MPI launcher, or None if the launcher or mpi4py is not installed."""
     named = settings.mpirun or os.environ.get("ARIGNOTE_MPIRUN", "")
     if named:
         found = shutil.which(named)
@@ -22,6 +28,8 @@ def find_mpirun(settings: Launch) -> str | None:
                 "path of your MPI launcher."
             )
         return found
+    if not has_mpi4py():
+        return None
     beside = Path(sys.prefix) / "bin"
     for name in ("mpirun", "mpiexec"):
         found = shutil.which(name, path=str(beside)) or shutil.which(name)

@@ -170,7 +170,6 @@ class EASGDSyncOptions(RuleOptions):
         `default` is used if `server_alpha` is not set.
         """
         if epoch is None and self.server_decay != 1:
-            # This is not an error, because the first release accepted it.
             warnings.warn(
                 f"server_decay={self.server_decay:g} has no effect in a custom training loop, "
                 "because it is applied after each epoch of `arignote train`. Remove the option.",

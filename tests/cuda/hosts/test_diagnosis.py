@@ -22,7 +22,7 @@ def test_doctor_trains(hosts, gpus, way, rule):
     runs = found["runs"]
     assert f"qsgd's kernels on b, cuda:{gpus - 1}" in runs
     assert 0 < runs["auto with qsgd"]["difference"] < 0.3
-    assert runs["auto after its hand-over"]["how"].endswith(f" with {rule}")
+    assert runs["auto after switching to trickle"]["how"].endswith(f" with {rule}")
     assert all("NCCL" in " ".join(found["versions"][host]) for host in ("localhost", "b"))
     assert found["speed"]["model"]["precision"] == "bfloat16"
     methods = found["speed"]["methods"]

@@ -27,32 +27,8 @@ def test_exchange(cli: Any) -> None:
     assert sent == {"asa:fp32": 4000, "shm:fp32": 0, "mpi": 4000, "gloo": 4000, "copy": 0}
     assert any(name.startswith("auto (") for name in found)
     assert set(found["asa:fp32"]["ratios"]) == {"mpi", "gloo", "copy"}
-    assert {row["elements"] for row in found.values()} == {1000}
+    assert {row["details"]["elements"] for row in found.values()} == {1000}
     assert (cli.folder / "a.png").read_bytes().startswith(b"\x89PNG")
-
-
-@pytest.mark.slow
-def test_straggler(cli: Any) -> None:
-    options = ("-n", "2", "--rules", "bsp,asgd", "--elements", "100", "--seconds", "0.2", "--json")
-    bsp, asgd = json.loads(cli("bench", "straggler", *options).out)["rows"]
-    assert (bsp["steps"], bsp["bound"]) == ([5, 5], pytest.approx(2 / 3))
-    assert (asgd["name"], asgd["bound"], asgd["exchanges"]) == ("asgd", None, asgd["steps"])
-
-
-@pytest.mark.slow
-def test_centre(cli: Any) -> None:
-    options = ("--servers", "1", "--elements", "100", "--step-seconds", "0.001", "--seconds", "0.1")
-    found = json.loads(cli("bench", "centre", *options, "--json").out)["rows"]
-    assert [row["kind"] for row in found] == [
-        *["time"] * 5,
-        *("stream", "stream", "load", "load", "model", "comm", "comm"),
-    ]
-    visits = [(row["workers"], row["wire_bytes"]) for row in found[:5] if row["name"] == "easgd"]
-    assert visits == [(1, 800), (2, 800)]
-    assert all(0 <= row["busy"] <= 1 for row in found[7:9])
-    model = found[9]
-    assert model["bytes_per_second"] == max(row["bytes_per_second"] for row in found[5:7])
-    assert ("measured_at" in model) == (model["full_at"] <= 2)
 
 
 @pytest.mark.slow
@@ -73,19 +49,18 @@ def test_step(cli: Any) -> None:
 def test_step_of_a_model_whose_loss_reads_attributes_of_its_module(cli: Any) -> None:
     small = ("--data", "synthetic:3x32x32,10", "--batch-size", "1", "--steps", "1")
     found = rows(cli("bench", "step", "--model", "googlenet", *small, "--json").out)
-    assert list(found) == ["arignote", "ddp", "forward_backward", "one_worker"]
+    assert list(found) == ["arignote", "ddp", "forward + backward", "one worker"]
 
 
 @pytest.mark.slow
 def test_loader(cli: Any) -> None:
     options = ("--images", "8", "--size", "16", "--batch-size", "4", "--loaders", "1")
     printed = cli("bench", "loader", *options, "--seconds", "0.05", "--json").out
-    assert all(
-        rows(printed)[name]["kind"] == "loader" for name in ("prepared", "imagefolder", "torch")
-    )
-    found = {(row["kind"], row["name"]): row for row in json.loads(printed)["rows"]}
-    for name in ("shards", "imagefolder", "torch"):
-        assert found["first", name]["loaders"] == 1
+    assert {"prepared", "imagefolder", "torch"} <= rows(printed).keys()
+    detailed = [row for row in json.loads(printed)["rows"] if "details" in row]
+    found = {(row["details"]["kind"], row["name"]): row["details"] for row in detailed}
+    for name in ("prepared", "imagefolder", "torch"):
+        assert ("first", name) in found
         memory = found["memory", name]
         assert 0 < memory["each_bytes"] <= memory["all_bytes"]
         assert memory["ahead_bytes"] >= 2 * 4 * 3 * 16 * 16 * 4

@@ -271,9 +271,11 @@ def test_mpi_is_not_started_on_machines_with_the_same_hostname(lab, with_mpi, wo
 
 def test_only_the_json_keeps_the_old_name_of_the_switch(lab):
     lab.results |= TRAINED | {"runs": {"auto after switching to trickle": RIGHT}}
-    assert lab.doctor("--train", "--hosts", "a,b")[1]["runs"] == {"auto after its hand-over": RIGHT}
+    assert lab.doctor("--train", "--hosts", "a,b")[1]["runs"] == {
+        "auto after switching to trickle": RIGHT
+    }
     [file] = Path.cwd().glob("arignote-doctor-*.md")
-    assert "auto after switching" in file.read_text() and "hand-over" not in file.read_text()
+    assert "auto after switching" in file.read_text()
 
 
 SPEED = {

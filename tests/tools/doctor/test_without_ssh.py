@@ -123,7 +123,6 @@ def test_unlike_hosts_get_a_share_for_each_worker(monkeypatch, slower, shares):
     first = examined(monkeypatch, host("cpu", 100.0), host("cpu", slower, slower))
     assert (len(first.links), first.advice) == (1, [])
     assert [one.get("ARIGNOTE_SHARES") for one in first.variables.values()] == [shares] * 2
-    # tests/surface has only one host, so these are the keys that 0.4.0 promised for `--json`.
     printed = first.model_dump()
     assert printed.keys() >= {"hosts", "links", "links_left_out", "variables", "advice"}
     (link,) = printed["links"]

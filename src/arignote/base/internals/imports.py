@@ -24,11 +24,6 @@ def after_import(name: str, then: Callable[[], object]) -> None:
         then()
 
 
-def make_optional(name: str) -> None:
-    """Raise an `ImportError` if the search for the module `name` fails with a `RuntimeError`."""
-    sys.meta_path.insert(0, _Optional(name))
-
-
 def namespace_spec(name: str, search: Callable[[], Sequence[str]]) -> ModuleSpec:
     """Return the spec of a namespace package, whose directories `search` returns.
 
@@ -62,32 +57,6 @@ def _after_running_import(spec: Any, then: Callable[[], object]) -> None:
     spec.__class__ = type(plain.__name__, (plain,), {"__setattr__": note})
 
 
-def _find_after(finder: Any, name: str, path: Any, target: Any) -> Any:
-    """Return the spec from the finders that follow `finder` in `sys.meta_path`, or None."""
-    later = sys.meta_path[sys.meta_path.index(finder) + 1 :]
-    specs = (one.find_spec(name, path, target) for one in later if hasattr(one, "find_spec"))
-    return next(filter(None, specs), None)
-
-
-class _UnavailableError(ImportError, RuntimeError):
-    """An `ImportError` that is still caught by code that expects the original `RuntimeError`."""
-
-
-class _Optional:
-    """The finder that `make_optional` adds to `sys.meta_path`."""
-
-    def __init__(self, module: str) -> None:
-        self._module = module
-
-    def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
-        if name != self._module:
-            return None
-        try:
-            return _find_after(self, name, path, target)
-        except RuntimeError as error:
-            raise _UnavailableError(*error.args) from error
-
-
 class _AfterImport:
     """A finder for `sys.meta_path`, which calls `then` once a package has been executed."""
 
@@ -98,7 +67,9 @@ class _AfterImport:
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
         if name != self._package:
             return None
-        spec = _find_after(self, name, path, target)
+        later = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        specs = (one.find_spec(name, path, target) for one in later if hasattr(one, "find_spec"))
+        spec = next(filter(None, specs), None)
         # A plain directory of the same name has no loader.
         if spec is not None and spec.loader is not None:
             spec.loader.exec_module = functools.partial(self._execute, spec.loader.exec_module)

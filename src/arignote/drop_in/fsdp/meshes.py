@@ -106,7 +106,7 @@ def shard_on_host(
 @functools.cache
 def _patch_torch() -> None:
     dtensor.keep_operations_along(hosts.kept)
-    # Up to version 0.5.0, a parameter's mesh had one dimension. These keep such scripts running.
+    # These let a script treat a parameter's mesh as the one-dimensional mesh of its host.
     internals.replace_method(DeviceMesh, "get_group", _along_host)
     internals.replace_method(DeviceMesh, "get_local_rank", _along_host)
     internals.replace_method(DTensor, "redistribute", _redistribute)
@@ -129,8 +129,8 @@ def _mention_dimensions(call: str, dimension: int) -> None:
     store_agreement.warn_on_one_worker(
         "dimensions",
         f"{collectives.place_of(call)} does not specify a mesh dimension, so it refers to the "
-        "workers on this host. Unlike in Arignote 0.5.0, parameters stay on your 2D (hosts x "
-        "workers) mesh, where size() counts all workers and placements has one entry per "
+        "workers on this host. The parameters stay on your 2D (hosts x workers) mesh, "
+        "where size() counts all workers and placements has one entry per "
         f"dimension. To refer to this host's workers explicitly, use size({dimension}), "
         f"placements[{dimension}] and {call}({dimension}).",
     )

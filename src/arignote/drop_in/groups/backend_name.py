@@ -31,7 +31,7 @@ _splits: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 class RequestedName(str):
     """The backend name that the script asked for. It also equals "arignote", the true name.
 
-    Earlier releases returned the true name, so a script may test for it.
+    A script can therefore test whether its group is forwarded.
     """
 
     __slots__ = ()

@@ -23,6 +23,7 @@ from arignote.config.settings import Settings
 from arignote.exchange.exchange import Exchange, open_exchange
 from arignote.tools.bench.harness import (
     Case,
+    DetailedRow,
     Row,
     gloo_group,
     least_sent_bytes,
@@ -46,7 +47,8 @@ def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) ->
             ]
             cases += [_peer(peer, source.clone(), comm) for peer in options["vs"]]
             cases.append(_copy(source))
-            yield from measure(f"{elements:,} elements", cases, comm, options["seconds"])
+            for row in measure(f"{elements:,} elements", cases, comm, options["seconds"]):
+                yield DetailedRow(**vars(row), details={"elements": elements})
             for exchange in exchanges:
                 exchange.close()
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from arignote.base.errors import UserError, sentences
+from arignote.base.errors import INSTALL_MPI, UserError, sentences
 from arignote.config.settings import Launch
 from arignote.launch.command import NO_MPI, find_launcher, prepare
 from arignote.launch.connecting import CONNECT_SECONDS
@@ -27,7 +27,7 @@ from arignote.tools.doctor.launching import asks_for_mpi
 
 _WITHOUT_MPI = (
     "MPI is not installed. `arignote run --rule auto` does not need it, but `arignote train` needs "
-    "it to run more than one worker."
+    f"it to run more than one worker. {INSTALL_MPI}"
 )
 _JOB = """
 import ctypes, json, platform, sys

@@ -1,13 +1,33 @@
-"""What `import arignote` promises."""
+"""The names in docs/api.md can be imported, and `import arignote` stays light."""
 
 from __future__ import annotations
 
+import pkgutil
+import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 import arignote
+
+PAGE = (Path(__file__).parents[2] / "docs/api.md").read_text(encoding="utf-8")
+
+
+def test_every_name_in_the_reference_can_be_imported():
+    names = re.findall(r"^::: (\S+)", PAGE, re.MULTILINE)
+    for module, cell in re.findall(r"^\| `(arignote[\w.]+)` \|([^|]*)", PAGE, re.MULTILINE):
+        names += [module, *(f"{module}:{name}" for name in re.findall(r"`(\w+)`", cell))]
+    assert {"arignote.attach", "arignote.horovod", "arignote.bench.ddp:DDP"} <= set(names)
+    for name in names:
+        pkgutil.resolve_name(name)
+
+
+@pytest.mark.parametrize("module", ["errors", "registry", "models.gpt", "compat.attach"])
+def test_an_undocumented_path_is_not_an_alias(module):
+    with pytest.raises(ModuleNotFoundError):
+        __import__(f"arignote.{module}")
 
 
 @pytest.mark.parametrize("name", arignote.__all__)

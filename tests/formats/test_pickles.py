@@ -7,6 +7,7 @@ import pickle
 
 import pytest
 
+from arignote import hooks, horovod
 from arignote.drop_in.ddp import mismatched_buffers
 from arignote.drop_in.fsdp import loading
 
@@ -39,3 +40,15 @@ def test_the_forward_hook_of_a_ddp_model_loads(module):
 )
 def test_the_load_hook_of_an_fsdp_layer_loads(module):
     assert load_global(module, "_before_load") is loading._before_load
+
+
+@pytest.mark.parametrize(
+    ("module", "current"),
+    [
+        ("arignote.compat.hooks", hooks.CodecState),
+        ("arignote.compat.hooks", hooks.codec_hook),
+        ("arignote.compat.horovod.batch_norm", horovod.SyncBatchNorm),
+    ],
+)
+def test_the_classes_that_were_pickled_from_compat_load(module, current):
+    assert load_global(module, current.__name__) is current
