@@ -126,7 +126,7 @@ def test_load_imports_a_module(folder):
         ("folder_only:Net", r"the model module 'folder_only' is not a Python source file"),
         ("broken.py:Net", r"broken\.py is not valid Python: .*line 1"),
         ("binary.py:Net", r"binary\.py is not valid Python: "),
-        ("null.py:Net", r"null\.py is not valid Python: "),
+        ("null.py:Net", r"null\.py: Not a UTF-8 text file"),
         ("computed.py:Net", r"computed\.py: Net\.defaults must be a dictionary literal, such as"),
         ("listed.py:Net", r"Net\.defaults must be a dictionary literal"),
         ("numbered.py:Net", r"Net\.defaults must be a dictionary literal"),
@@ -137,7 +137,7 @@ def test_mistakes(name, message, folder):
     (folder / "net.py").write_text(FILE)
     (folder / "folder_only").mkdir()
     (folder / "broken.py").write_text("class Net(:\n")
-    (folder / "binary.py").write_bytes(b"\xff\xfe\x00")
+    (folder / "binary.py").write_bytes(b"\xff\xfe")
     (folder / "null.py").write_bytes(b"class Net:\n    x = '\x00'\n")
     for stem, value in {
         "computed": "{'train.epochs': 2 * 3 * x}",

@@ -14,7 +14,7 @@ from arignote.config.load import parse_set, read_file, resolve, to_toml
 from arignote.config.spec import Spec, parse_spec
 from arignote.launch_common.hosts import Host, merge_hosts, read_hostfile
 
-ENCODINGS = st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "utf-32"])
+ENCODINGS = st.sampled_from(["utf-8", "utf-8-sig"])
 LINE_ENDS = st.sampled_from(["\n", "\r\n", "\r"])
 WORD = st.text("abmx_019", min_size=1, max_size=6)
 
@@ -87,6 +87,14 @@ def test_settings_survive_any_editor(file, text, rate, encoding, end):
     file.write_bytes(to_toml(written).replace("\n", end).encode(encoding))
     read = resolve([("", read_file(file))])
     assert (read.train, read.optimizer) == (written.train, written.optimizer)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-32"])
+@pytest.mark.parametrize(("read", "text"), [(read_hostfile, "a:2\n"), (read_file, "[train]\n")])
+def test_another_encoding_is_named_as_the_cause(file, read, text, encoding):
+    file.write_bytes(text.encode(encoding))
+    with pytest.raises(UserError, match="Save it as UTF-8"):
+        read(file)
 
 
 @examples(st.text("[]=\"'.1e-# \ntrainepochs", max_size=20))

@@ -62,10 +62,12 @@ def test_wds():
     put({"classes.txt": "\ufeffcat \r\ndog\r\ncafé\r\n\r\n".encode()})
     assert samples("wds:train-{0..1}.tar", "validation") == (("cat", "dog", "café"), [(1, 0)])
     put({"classes.txt": b"cat\n\ncaf\xe9\ndog"})
-    assert samples("wds:train-*.tar")[0] == ("cat", "café", "dog")
+    with pytest.raises(DataError, match=r"classes.txt .* 0xe9 on line 3\). Save it with UTF-8"):
+        samples("wds:train-*.tar")
     assert samples("wds:train-*.tar,reader=1")[0] == ("cat", "", "caf\ufffd", "dog")
     put({"classes.txt": "cat\ndog\nant".encode("utf-16-le")})
-    assert samples("wds:train-*.tar")[0] == ("cat", "dog", "ant")
+    with pytest.raises(DataError, match=r"classes\.txt is not valid UTF-8 text"):
+        samples("wds:train-*.tar")
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,10 @@ import pytest
 from archives import png, write
 
 from arignote.base.errors import UserError
+from arignote.data import documents
 from arignote.data.base import open_data
 from arignote.data.reading import describe
+from arignote.data.tables import json_rows
 
 TEXTS = ["Très bon, vraiment", 'A "dull" one; too long', "None", "two\nlines", "fine", "bad | sad"]
 ROWS = [(text, ("café", "neg")[number % 2]) for number, text in enumerate(TEXTS)]
@@ -53,9 +55,8 @@ SAVED = {
     "clean.csv": table(),
     "windows.CSV": table(lineterminator="\r\n").encode("utf-8-sig"),
     "old-mac.csv": table().replace("\n", "\r"),
-    "excel.csv": ("sep=;\n" + table(delimiter=";")).encode("cp1252"),
-    "unicode.txt": table(delimiter="\t").encode("utf-16"),
-    "no-mark.tsv": table(delimiter="\t").encode("utf-16-be"),
+    "excel.csv": "sep=;\n" + table(delimiter=";"),
+    "tabs.txt": table(delimiter="\t"),
     "bars.csv": table(delimiter="|"),
     "quoted.csv": table(quoting=csv.QUOTE_ALL),
     "nfd.csv": unicodedata.normalize("NFD", table()),
@@ -84,12 +85,66 @@ def test_however_it_was_saved(name):
     assert seen(opened(SAVED[name], name)) == CLEAN
 
 
+def raw(*texts, separator=","):
+    """Return a table of `texts`, which are not quoted, followed by six ordinary rows."""
+    rows = [("text", "label"), *((text, n % 2) for n, text in enumerate([*texts, *"uvwxyz"]))]
+    return "".join(f"{text}{separator}{label}\n" for text, label in rows)
+
+
+def test_a_valid_comma_separated_file_is_read_as_the_standard_says():
+    content = raw('"good, ""very"" good\nindeed"', "b")
+    assert seen(opened(content)) == (
+        ("0", "1"),
+        *[[0, 1, 0, 1]] * 2,
+        "good very good indeed / b / u",
+    )
+
+
+@pytest.mark.parametrize("separator", "\t,;")
+def test_quotes_that_can_only_be_text_join_no_rows(separator):
+    data = opened(raw('"open', 'a 5" nail', separator=separator))
+    assert seen(data) == (("0", "1"), *[[0, 1, 0, 1]] * 2, "open / a 5 nail / u")
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        raw('"open', "b", 'close"', separator="\t"),
+        raw('"open', "b", 'close"', separator=";"),
+        raw('"open', "b", 'close"', 'a 5" nail'),
+        raw('"open', "b", 'close"', '"Up" is good'),
+        raw('"open', "b", 'a \\"close\\" call"'),
+    ],
+    ids=["tabs", "semicolons", "bare quote", "text after a quote", "backslashes"],
+)
+def test_ambiguous_quoting_is_an_error(content):
+    with pytest.raises(UserError, match=r"t\.csv, line 2: the quoting is ambiguous"):
+        opened(content)
+
+
 @pytest.mark.parametrize("separator", "\t,")
-def test_quotes_that_are_only_text_join_no_rows(separator):
-    texts = ['"open', "b", 'close"', "d", "e", "f"]
-    rows = "".join(f"{text}\t{number % 2}\n" for number, text in enumerate(texts))
-    data = opened(("text\tlabel\n" + rows).replace("\t", separator))
-    assert seen(data) == (("0", "1"), [0, 1, 0, 1], [0, 1], "open / b / close")
+def test_stored_runs_keep_literal_quotes(separator):
+    data = opened(raw('"open', "b", 'close"', separator=separator), options=",reader=2")
+    assert seen(data)[1::2] == ([0, 1, 0, 1], "open / b / close")
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "message"),
+    [
+        ("t.csv", raw("a" * 200), "line 2 is longer than the limit of 100 characters"),
+        ("t.csv", raw(*"a" * 300, "a" * 200), "line 302 is longer than the limit"),
+        ("t.jsonl", '\n{"a": 1}\n' + "a" * 200, "line 3 is longer than the limit"),
+        ("t.json.gz", gzip.compress(b"[" + b"1," * 999), "single JSON document larger"),
+        ("t.json.gz", gzip.compress(b"[" + b"1,\n" * 999), "single JSON document larger"),
+    ],
+    ids=range(5),
+)
+def test_size_limits(monkeypatch, name, content, message):
+    monkeypatch.setattr(documents, "LONGEST_LINE", 100)
+    monkeypatch.setattr(json_rows, "_LARGEST_DOCUMENT", 1000)
+    monkeypatch.setattr(json_rows, "_CHUNK", 10)
+    with pytest.raises(UserError, match=message):
+        opened(content, name)
 
 
 @pytest.mark.parametrize(
@@ -140,10 +195,8 @@ def with_label(value):
             table() + table(header=("label", "text")),
             "line 9 repeats the header with the columns in",
         ),
-        (table([("değil", 0)] * 6).encode("cp1254"), "encoding=NAME"),
         (table().replace("fine,", "fine, really,"), r"line 7: the row has 3 fields, .* has 2"),
         (table().replace("fine,", '"fine,'), r"line 7: .*Enclose any field"),
-        (table().replace("Très", "Очень").replace("é", "e").encode("cp1251"), "encoding=NAME"),
         (table().encode().replace(b"fine", b"fin\xe9"), r"not valid UTF-8 \(byte 0xe9 on line 7\)"),
         ("one column\nof text\n", "no header row with at least two column names"),
         ("", "no header row with at least two column names"),
@@ -154,11 +207,6 @@ def test_what_is_ambiguous_or_wrong(content, message):
     with pytest.raises(UserError, match=message) as caught:
         opened(content)
     assert "\n" not in str(caught.value)
-
-
-def test_another_encoding_is_named():
-    content = table([("хорошо", 0), ("плохо", 1)] * 3).encode("cp1251")
-    assert opened(content, options=",encoding=cp1251").vocabulary[2:] == ("плохо", "хорошо")
 
 
 def test_a_row_of_data_is_not_taken_for_the_header():

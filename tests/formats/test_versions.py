@@ -114,9 +114,11 @@ def test_a_stored_run_keeps_its_data_reader(tmp_path, name):
     text = to_stored_toml(resolve([("", {"run": {"data": f"{name}:a=b, c"}})]))
     (tmp_path / "config.toml").write_text(text)
     assert read_config(tmp_path)["run"]["data"] == f"{name}:a=b, c"
-    older = text.replace("data_reader = 2", "data_reader = 1").replace("\nreader = 2", "")
-    (tmp_path / "config.toml").write_text(older)
-    assert read_config(tmp_path)["run"]["data"] == f"{name}:a=b, c,reader=1"
+    newest = stored_settings.DATA_READERS[name]
+    for version in range(1, newest):
+        older = text.replace(f"data_reader = {newest}", f"data_reader = {version}")
+        (tmp_path / "config.toml").write_text(older.replace(f"\nreader = {newest}", ""))
+        assert read_config(tmp_path)["run"]["data"] == f"{name}:a=b, c,reader={version}"
 
 
 @pytest.mark.parametrize(

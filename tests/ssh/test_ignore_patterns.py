@@ -63,19 +63,31 @@ def test_random_patterns_exclude_the_same_files_as_in_git(load):
     examples = [["*", "!*.py"], ["a/**", "!a/ab"], ["data/", "!data/a"], ["*", "!*/", "!*.py"]]
     examples += [[draw_pattern(draw) for _ in range(draw.randint(1, 5))] for _ in range(500)]
     for lines in examples:
-        load("\n".join(lines))
+        try:
+            load("\n".join(lines))
+        except UserError:
+            # Git silently misses the files of an indented pattern.
+            assert any(line.startswith(" ") for line in lines), lines
+            continue
         listed = subprocess.run(command, cwd=root, check=True, capture_output=True, text=True)
         expected = set(listed.stdout.split("\0")) & files
         assert scanned(root) == expected, lines
         assert {file for file in files if not ignore.excludes(root / file)} == expected, lines
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r", " \t\n"])
 def test_files_from_any_editor_are_read_alike(load, encoding, end):
     create(load.root, "résumé/a", "b.pt", "kept")
     load(f"résumé/{end}*.pt{end}".encode(encoding))
     assert scanned(load.root) == {"kept"}
+
+
+@pytest.mark.parametrize("pattern", ["caf\u00e9/", "cafe\u0301/"])
+def test_accents_match_in_either_unicode_form(load, pattern):
+    create(load.root, "a/caf\u00e9/x", "b/cafe\u0301/x", "cafe/x")
+    load(pattern)
+    assert scanned(load.root) == {"cafe/x"}
 
 
 def test_patterns_match_file_names_in_an_ascii_locale(load):
@@ -95,6 +107,10 @@ def test_patterns_match_file_names_in_an_ascii_locale(load):
     [
         ("résumé/".encode("latin-1"), "not a UTF-8 text file"),
         ("notes/".encode("utf-16-le"), "not a UTF-8 text file"),
+        ("notes/".encode("utf-16"), "not a UTF-8 text file"),
+        ("данные".encode("utf-16-le"), "not a UTF-8 text file"),
+        (b"a\n" + "notes/".encode("utf-16-be"), "not a UTF-8 text file"),
+        pytest.param("#" * 2**20 + "\n", "larger than the limit of 1 MiB", id="oversized"),
         ("a\ndata\\private", "line 2 .* use forward slashes"),
         ("notes\\", "line 1 .* not a valid pattern"),
         ("[z-a]", "line 1 .* not a valid pattern"),
@@ -110,6 +126,9 @@ def test_an_unusable_file_is_an_error(load, data, message):
     ("text", "missed", "fixed"),
     [
         ("./notes/", "notes", "/notes/"),
+        ("  notes/", "notes", "notes/"),
+        ("notes/\u00a0", "notes", "notes/"),
+        ("\u200bnotes/", "notes", "notes/"),
         ("notes/  # mine", "notes", "notes/"),
         ("./data/raw\t# large", "data/raw", "/data/raw"),
         ("*.csv\n!a.csv # labels", "notes/a.csv", "!a.csv"),

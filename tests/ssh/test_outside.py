@@ -294,7 +294,7 @@ def test_a_large_model_and_another_version_get_a_line(site):
     assert not there.exists()
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "latin-1"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "latin-1"])
 def test_ids_are_read_from_a_named_file(tmp_path, encoding):
     text = json.dumps({"é": "a/b", "more": ["c/d-1.5"]}, ensure_ascii=False).replace("a/", "a\\/")
     (tmp_path / "my run.json").write_text(f"{text}\r\nmodel: e/f\r\n", encoding)

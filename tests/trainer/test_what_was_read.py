@@ -47,3 +47,14 @@ def test_a_resumed_run_refuses_classes_with_other_numbers(train, tmp_path):
         CheckpointError, match=r"'b' is class 0 in checkpoint .*, but is now class 1"
     ):
         train(1, {**settings, "train.epochs": 2}, resume=True)
+
+
+def test_a_resumed_run_refuses_an_encoding_that_renumbers_its_words(train, tmp_path):
+    names = [f"{split}/{name}/1.txt" for split in ("train", "val") for name in "ab"]
+    write(tmp_path / "texts", dict.fromkeys(names, "aé aè aç good good".encode()))
+    settings = {"run.model": "lstm", "run.data": f"textfolder:{tmp_path}/texts,vocabulary=4"}
+    settings |= {"loading.loaders": 0, "train.augment": "none"}
+    train(1, {**settings, "train.epochs": 1})
+    settings["run.data"] += ",encoding=cp1252"
+    with pytest.raises(CheckpointError, match=r"'good' is token 2 in .* and its encoding"):
+        train(1, {**settings, "train.epochs": 2}, resume=True)

@@ -9,6 +9,7 @@ from collections.abc import Collection
 from arignote.base.files import user_path
 from arignote.config.registry import DATA, MODELS
 from arignote.config.spec import Spec, parse_spec
+from arignote.formats.settings import data_reader
 
 _TAKES_PATH = re.compile(r"\w+:(DIR|FILE|PATH|PATTERN)")
 _OPTION = re.compile(r"\s*(\w+)\s*=(.*)", re.DOTALL)
@@ -63,7 +64,7 @@ def with_option(text: str, key: str, value: object) -> str:
 def reader_of(text: str) -> int:
     """Return the file reader version that a dataset spec pins, or 0 to use the newest reader."""
     version = parse_data_spec(text).options.get("reader", "") if text else ""
-    return int(version) if version in ("1", "2") else 0
+    return int(version) if version in ("1", "2", "3") else 0
 
 
 def read_like(text: str, stored: str) -> str:
@@ -73,8 +74,17 @@ def read_like(text: str, stored: str) -> str:
 
     This makes Arignote read the files in the same way as the saved run did.
     """
-    version = reader_of(stored)
+    version = min(reader_of(stored), data_reader(text))
     return with_option(text, "reader", version) if text and version else text
+
+
+def is_same_data(text: str, other: str) -> bool:
+    """Return whether two dataset specs are equal, apart from `encoding` and the option order."""
+    if not (text and other):
+        return text == other
+    specs = map(parse_data_spec, (text, other))
+    first, second = ((s.name, s.arguments, {**s.options, "encoding": ""}) for s in specs)
+    return first == second
 
 
 def synthetic_images(model: str) -> str:

@@ -5,6 +5,9 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 from pathlib import Path
+from typing import Annotated
+
+from pydantic import Field
 
 from arignote.base.errors import DataError, UserError, unknown
 from arignote.config.spec import Spec
@@ -29,6 +32,8 @@ _PART = re.compile(r"([^\[\]]+?)\s*(?:\[\s*(-?[\d_]+%?)?\s*:\s*(-?[\d_]+%?)?\s*\
 class HuggingFaceOptions(ColumnOptions):
     """Options of the `hf:` dataset, which select the splits and columns to read."""
 
+    reader: Annotated[int, Field(ge=1, le=3)] = 3
+    """Version 2 takes the quotes in a CSV file literally whenever that gives more rows."""
     train: str = "train"
     """The split to train on, `NAME` or a part of it such as `train[:90%]`."""
     validation: str = ""

@@ -107,7 +107,7 @@ def read_class_names(folder: Path, reader: int = 2) -> tuple[str, ...]:
     """Read the class names from classes.txt, or return an empty tuple if the file is missing.
 
     Raises:
-        DataError: the file is empty, has a duplicate name, or has an unknown encoding.
+        DataError: the file is empty, has a duplicate name, or is not UTF-8.
     """
     path = min(folder.glob("[Cc][Ll][Aa][Ss][Ss][Ee][Ss].[Tt][Xx][Tt]"), default=None)
     if path is None or not path.is_file() or (reader == 1 and path.name != "classes.txt"):

@@ -43,7 +43,7 @@ class WordOptions(ReaderOptions):
     length: Annotated[int, Field(ge=1, le=10**6)] = 200
     """The sequence length in words. Longer texts are truncated."""
     encoding: Encoding = ""
-    """The encoding of the text files, such as cp1251. If empty, it is detected for each file."""
+    """The encoding of the text files, such as cp1251. Default: UTF-8."""
 
 
 @cache

@@ -11,6 +11,7 @@ from typing import Any
 from arignote.base.errors import CheckpointError, RunFolderError, UserError
 from arignote.base.files import why_unwritable
 from arignote.base.seeds import load_random_state, random_state
+from arignote.config.data_spec import is_same_data
 from arignote.config.defaults import defaults_of, exchange_name_today, with_defaults
 from arignote.config.load import to_stored
 from arignote.config.logical import refuse_other_count
@@ -308,7 +309,7 @@ class Saver:
     def _check_meanings(self, card: Any, stored: stored_settings.Stored, name: str) -> None:
         """Raise an error if the same dataset now maps classes or tokens to different indices."""
         data = self.settings.run.data
-        if with_defaults(stored.settings, stored.defaults)["run"]["data"] != data:
+        if not is_same_data(with_defaults(stored.settings, stored.defaults)["run"]["data"], data):
             return
         for key, kind_of_item in (("classes", "class"), ("vocabulary", "token")):
             then, now = card.get(key, ()), self.task.data_card().get(key, ())
@@ -321,7 +322,8 @@ class Saver:
                     raise CheckpointError(
                         f"{text!r} is {kind_of_item} {number} in checkpoint {name}, but is now "
                         f"{kind_of_item} {numbers[text]} in {data or 'the dataset'}. Restore the "
-                        "original data, or start a new run and load the weights with train.weights."
+                        "original data and its encoding, or start a new run and load the weights "
+                        "with train.weights."
                     )
 
     def _changes(self, common: Any, stored: stored_settings.Stored) -> list[str]:

@@ -56,6 +56,7 @@ def find_splits(path: Path, options: ColumnOptions) -> dict[str, Found]:
             encoding=options.encoding,
             asked=(options.image, options.text, options.label),
             header=options.columns.split("+") if options.columns else (),
+            reader=options.reader,
         ),
         json_rows.SUFFIXES: partial(json_rows.JsonTable, encoding=options.encoding),
     }
