@@ -67,8 +67,9 @@ def test_different_shares_stop_all_workers(monkeypatch):
 
 
 def test_a_release_with_other_messages_is_refused(monkeypatch):
-    with pytest.raises(UserError, match=r"^worker 1 .* Arignote 0.3.0, .* are incompatible"):
-        join_with(monkeypatch, {})[0].result()
+    other = {"protocol": agreement.PROTOCOL + 1, "Arignote": "9.0.0"}
+    with pytest.raises(UserError, match=r"^worker 1 .* Arignote 9.0.0, .* are incompatible"):
+        join_with(monkeypatch, other)[0].result()
 
 
 @pytest.mark.parametrize(("step", "age"), [(1, "an older"), (-1, "a newer")])

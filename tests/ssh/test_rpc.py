@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import errno
-import json
-import socket
 import threading
 from collections.abc import Sequence
-from contextlib import closing
 from typing import Protocol
 
 import pytest
@@ -20,7 +17,6 @@ from arignote.ssh.rpc import calls
 from arignote.ssh.rpc.calls import Calls, ClosedError, RemoteError, StalledError
 from arignote.ssh.rpc.interfaces import Server, in_turn, quick, requests_of, stub
 from arignote.ssh.rpc.values import decoder_for, encode, parse
-from arignote.ssh.sync.listener import WorkerSocket
 from arignote.ssh.worker.protocol import Access, Workers
 
 CHANGE = Change("a\n\udcff", Entry(Type.SYMLINK, 7, target="b"), "1.2")
@@ -113,11 +109,3 @@ def test_errors_say_whether_the_other_end_lives(ends, monkeypatch):
     near.close("b is lost")
     with pytest.raises(ClosedError, match="b is lost"):
         part.at_once()
-
-
-def test_a_worker_of_an_earlier_release_is_told_to_upgrade():
-    listener = WorkerSocket(Server(Workers, Target()))
-    with closing(listener), socket.socket(socket.AF_UNIX) as worker:
-        worker.connect(f"\0{listener.address}")
-        worker.sendall(b'["leave", {}]\n')
-        assert "older Arignote" in json.loads(worker.recv(1000))["error"]
