@@ -22,8 +22,6 @@ from tempfile import TemporaryDirectory
 import click
 from unchanged_script import NETLAB, echo_headings, echo_row
 
-RELEASED_ENTRY = Path(__file__).resolve().parents[1] / "tests/support/released_entry"
-"""Provides a PyTorch entry point that works with every version of Arignote."""
 HERE = Path(__file__).resolve()
 TOKENS = 128
 MARKS = ("worker starts", "torch imported", "group made", "wrapped", "step 1", "step 10")
@@ -90,9 +88,8 @@ def main(rules, starts, link, beside, warm, cold):
     methods = {"DDP": ""}
     for rule in rules or ("auto", "trickle"):
         methods[rule] = f"ARIGNOTE_RULE={rule}"
-        # The release 0.5.0 has neither qsgd nor auto.
-        if beside and (rule not in ("qsgd", "auto") or any(Path(beside).glob("arignote/**/qsgd"))):
-            methods[f"{rule}, beside"] = f"{methods[rule]} PYTHONPATH={beside}:{RELEASED_ENTRY}"
+        if beside:
+            methods[f"{rule}, beside"] = f"{methods[rule]} PYTHONPATH={beside}"
     for variables in () if warm else methods.values():
         measure(link, variables)
     results = {name: [] for name in methods}

@@ -138,9 +138,7 @@ def work(task):
 
 
 def measure(task, rule, source):
-    # It gives torch an entry point that every version has.
-    entry = Path(__file__).resolve().parents[1] / "tests/support/released_entry"
-    variables = os.environ | {"ARIGNOTE_RULE": rule, "PYTHONPATH": f"{source}:{entry}"}
+    variables = os.environ | {"ARIGNOTE_RULE": rule, "PYTHONPATH": str(source)}
     launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
     command = [*launch, __file__, "--work", task]
     done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)

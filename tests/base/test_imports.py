@@ -62,7 +62,6 @@ assert {target} in registry.applied.values(), registry.applied
         ("import torch", {"ARIGNOTE_RULE": "qsgd"}, "1"),
         ("import arignote", {"ARIGNOTE_WORKERS": "2"}, "1"),
         ("import arignote", {"ARIGNOTE_CONTROL": "/run", "THP_MEM_ALLOC_ENABLE": "0"}, "0"),
-        ("from arignote import attach", {}, "1"),
     ],
 )
 def test_only_a_run_gets_huge_pages(code, variables, expected):

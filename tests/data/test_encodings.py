@@ -53,6 +53,13 @@ def test_another_encoding_must_be_specified(kind, word, encoding):
     assert open_data(f"{spec},encoding={encoding}", "none").vocabulary[2:] == (word,)
 
 
+@pytest.mark.parametrize("kind", ["csv", "textfolder"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
+def test_a_unicode_file_is_not_read_in_a_code_page(kind, encoding):
+    with pytest.raises(DataError, match="is not valid cp1252 text"):
+        open_data(f"{saved(kind, 'café', encoding)},encoding=cp1252", "none")
+
+
 @pytest.mark.parametrize("kind", ["csv", "jsonl", "textfolder"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_utf8_needs_no_option(kind, encoding):

@@ -122,6 +122,16 @@ def test_ambiguous_quoting_is_an_error(content):
         opened(content)
 
 
+def test_a_bare_quote_at_the_end_of_a_field_is_not_standard():
+    with pytest.raises(UserError, match=r"t\.csv, line 2: the quoting is ambiguous"):
+        opened(raw('"open', "b", 'close"', 'screen 5"', separator=","))
+
+
+def test_a_skipped_blank_row_is_no_ambiguity():
+    content = raw('"Great" film', "bad", separator=",").replace("\nbad", '\n"",""\nbad')
+    assert "" not in opened(content).classes
+
+
 @pytest.mark.parametrize("separator", "\t,")
 def test_stored_runs_keep_literal_quotes(separator):
     data = opened(raw('"open', "b", 'close"', separator=separator), options=",reader=2")

@@ -24,9 +24,9 @@ for _ in range(8):
     optimizer.step()
 dist.destroy_process_group()
 """
-OF_BOTH = {"base", "comm", "compat", "config", "engine", "formats", "recorder", "ssh", "drop_in"}
+OF_BOTH = {"base", "comm", "config", "engine", "formats", "recorder", "ssh", "drop_in"}
 OF_LAUNCHER = OF_BOTH | {"cli", "launch_common"}
-OF_WORKER = OF_BOTH | {"replica", "rules", "session", "worker_entry"}
+OF_WORKER = OF_BOTH | {"replica", "rules", "session", "torch_backend", "worker_entry"}
 FOR_NEITHER = {"mpi4py", "matplotlib", "PIL", "plotext", "cloudpickle", "arignote.engine.engine"}
 
 

@@ -33,14 +33,12 @@ from arignote.launch.train import check
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
-MOVED = [page for page in ROOT.glob("docs/**/*.md") if "This page has moved to" in page.read_text()]
-"""These only keep an address."""
-PAGES = [ROOT / "README.md", *sorted({*(ROOT / "docs").glob("*.md")} - {*MOVED})]
-BENCHMARK_PAGES = sorted({*(ROOT / "docs/benchmarks").glob("*.md")} - {*MOVED})
-RECIPES = sorted({*(ROOT / "docs/recipes").glob("*.md")} - {*MOVED})
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+BENCHMARK_PAGES = sorted((ROOT / "docs/benchmarks").glob("*.md"))
+RECIPES = sorted((ROOT / "docs/recipes").glob("*.md"))
 DEVELOPMENT_PAGES = sorted((ROOT / "docs/development").glob("*.md"))
 BESIDE_THE_CODE = "ARCHITECTURE.md", "CONTRIBUTING.md", "tests/README.md", "benchmarks/README.md"
-ALL_PAGES = [*PAGES, *RECIPES, *BENCHMARK_PAGES, *DEVELOPMENT_PAGES, *MOVED]
+ALL_PAGES = [*PAGES, *RECIPES, *BENCHMARK_PAGES, *DEVELOPMENT_PAGES]
 ALL_PAGES += map(ROOT.joinpath, (*BESIDE_THE_CODE, "SECURITY.md"))
 OWN_LOOP = ROOT / "docs/own-loop.md"
 EXAMPLE = "examples/plain_loop.py"
@@ -565,12 +563,6 @@ def test_each_guide_and_each_reference_page_for_run_begins_with_an_example() -> 
     for page in (ROOT / "README.md", *(ROOT / f"docs/{name}.md" for name in names), *RECIPES):
         before_example, example, _ = page.read_text().partition("```")
         assert example and before_example.count("\n## ") <= 1, page
-
-
-def test_no_page_links_to_a_moved_one() -> None:
-    for page in ALL_PAGES:
-        targets = re.findall(r"\]\(([^)#]+\.md)", page.read_text())
-        assert not {(page.parent / target).resolve() for target in targets} & {*MOVED}, page
 
 
 @pytest.mark.parametrize("name", ["settings", "commands"])

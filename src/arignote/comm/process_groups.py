@@ -6,6 +6,7 @@ import os
 import sys
 import threading
 from dataclasses import dataclass, replace
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from arignote.base import control, env_vars
@@ -172,10 +173,11 @@ def _expected_size() -> int | None:
 def require_mpi(comm: Communicator, feature: str, instead: str) -> None:
     """Raise a UserError if the workers were started without MPI, which `feature` needs."""
     if comm.uses_gloo:
+        install = "" if find_spec("mpi4py") else f" {INSTALL_MPI}"
         raise UserError(
             f"{feature} requires MPI, but the {comm.size} workers were started without it (for "
             f"example, by torchrun). Start them with `arignote run -n {comm.size} SCRIPT`, or "
-            f"{instead}. {INSTALL_MPI}"
+            f"{instead}.{install}"
         )
 
 

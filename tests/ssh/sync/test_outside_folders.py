@@ -80,7 +80,7 @@ assert Path(f"{new}_{1 - rank}.pt").read_text() == "resumed"
 theirs = Path(Path(f"name{1 - rank}").read_text(), str(1 - rank))
 assert len(theirs.read_text()) == 200_000
 write(theirs.with_name(f"by name {rank}"))
-setup = Path(os.environ["ARIGNOTE_CONTROL"], "outside.json").read_text()
+setup = Path(os.environ["ARIGNOTE_CONTROL"], "files.json").read_text()
 assert "private".upper() not in setup or "/mirrors/" not in new
 """
     site.run(script, hosts=hosts, arguments=["--save", f"{disk}/run", "-o", f"{disk}/a/b"])

@@ -22,7 +22,7 @@ COMMITS = {
     "3-0.11.0": "0806e4c4",
     "3-0.12.0": "8f141868",
 }
-"""Keyed by the archive name after `format-`. The key 3 is a prerelease version of format 3."""
+"""The commit that wrote each archive. The key 3 is a prerelease version of format 3."""
 NEWEST = list(COMMITS)[-1]
 RECORDED = list(COMMITS)[list(COMMITS).index("3-0.9.0") :]
 """These archives have the events of a DDP script."""
