@@ -46,6 +46,7 @@ REASONS: dict[str, dict[str, str]] = {
         "*scatter* *send* *recv* new_group destroy_process_group async_save "
         "_new_process_group_helper",
     },
+    "Notice when the script starts to evaluate": {"Module": "train", "DeepSpeedEngine": "forward"},
     "Measure batch sizes and waiting times for the speedup estimate": {
         "*DataLoaderIter": "_next_data",
         "Work": "wait",
@@ -96,7 +97,7 @@ REASONS: dict[str, dict[str, str]] = {
         "SentencePieceProcessor": "LoadFromFile",
         **dict.fromkeys(("File", "ParquetFile", "*Batch*Reader", "SoundFile"), "__init__"),
     },
-    "Report environment variables that are missing on a remote host": {"_Environ": "__class__"},
+    "Request the environment variables that a remote host is missing": {"_Environ": "__class__"},
     "Make a nested launcher, such as `accelerate launch`, start a single worker": {
         "torch": "launch_agent _update_default_pg rendezvous",
         "accelerate": "is_port_in_use default_config_file",

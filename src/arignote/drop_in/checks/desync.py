@@ -61,6 +61,7 @@ class Progress:
     communicators, but other checks share it.
 
     Attributes:
+        journal: the workers' progress updates.
         module_numbers: yields module ids. All workers must draw them in the same order.
         slots: the `Slots` of each module whose rule has them. `skips` tracks the other modules.
     """
@@ -70,12 +71,12 @@ class Progress:
         self.workers = comm.size
         self.module_numbers = itertools.count()
         self._keepalive = Keepalive(comm)
-        self._journal = Journal(comm, self._on_step)
-        self._own = self._journal.own
+        self.journal = Journal(comm, self._on_step)
+        self._own = self.journal.own
         self._earlier_passes = pass_count(0)
         """The backward passes that ran under `qsgd` before this object began to count them."""
         self.slots: list[Slots] = []
-        self.skips = Skips(self._journal)
+        self.skips = Skips(self.journal)
         self._steps: OrderedDict[tuple[int, Position], dict[int, StepEntry]] = OrderedDict()
         """Maps (module, position) to each worker's first step there, to compare learning rates."""
         self._only_waits_for_ends = False
@@ -90,7 +91,7 @@ class Progress:
     def on_pass(self, module: int) -> None:
         """Record that a synchronizing backward pass has reached a module."""
         self.skips.on_pass(module)
-        self._journal.advance(passes=1)
+        self.journal.advance(passes=1)
         # A peer may be waiting in the step of another module that had no backward pass.
         if len(self.slots) > 1:
             for slots in self.slots:
@@ -98,11 +99,11 @@ class Progress:
 
     def before_rule(self, module: int, step: int, learning_rate: float) -> None:
         """Record that the module's synchronization rule is about to run this step."""
-        self._journal.add(StepEntry(module, step, learning_rate, self._own.position))
+        self.journal.add(StepEntry(module, step, learning_rate, self._own.position))
 
     def tell_steps(self) -> None:
         """Send this worker's recorded steps to the other workers immediately."""
-        self._journal.exchange()
+        self.journal.exchange()
 
     def before_collective(self, place: str, *, blocks: bool = True) -> None:
         """Record that the script is about to call a collective that involves all workers.
@@ -115,7 +116,7 @@ class Progress:
             self._own.last_save = self._own.position.collectives + 1
         # Catch up before announcing the call, or the others would consider this worker stuck.
         self._arrive_at(place)
-        self._journal.tell(place if blocks else "")
+        self.journal.tell(place if blocks else "")
         if blocks:
             self._refuse_other_collective(place)
 
@@ -132,10 +133,10 @@ class Progress:
         if self._last_save == (place, own.passes):
             return
         self._last_save = place, own.passes
-        for peer in self._journal.peers:
+        for peer in self.journal.peers:
             try:
                 while peer.position.collectives < own.collectives and peer.doing != ENDED:
-                    self._journal.wait_for(peer, place)
+                    self.journal.wait_for(peer, place)
             except LostWorkerError:
                 self.explain_failure()
                 raise
@@ -148,7 +149,7 @@ class Progress:
         return earlier.last_save < later.last_save <= earlier.position.collectives
 
     def _arrive_at(self, place: str) -> None:
-        self._journal.advance(collectives=1)
+        self.journal.advance(collectives=1)
         for slots in self.slots:
             slots.before_collective()
         self.skips.before_collective(place)
@@ -156,11 +157,11 @@ class Progress:
     @contextmanager
     def waiting_for_some(self, place: str) -> Iterator[None]:
         """Mark a block in which the script waits for only a subset of the workers."""
-        self._journal.tell(f"{_AMONG_SOME}{place}")
+        self.journal.tell(f"{_AMONG_SOME}{place}")
         try:
             yield
         finally:
-            self._journal.tell("")
+            self.journal.tell("")
 
     def leave_group(self) -> None:
         """Announce that the script is destroying its process group, though it may keep running."""
@@ -175,17 +176,17 @@ class Progress:
         # step was skipped can see that the others have reached the same position.
         with self.without_deadline(self.comm):
             self._arrive_at(doing)
-        self._journal.advance(collectives=-1)
-        self._journal.tell(doing)
+        self.journal.advance(collectives=-1)
+        self.journal.tell(doing)
 
     def wait_for_end_of_all(self) -> None:
         """Wait without a timeout until every worker's script ends. All ranks must call this."""
         self._only_waits_for_ends = True
         with self.without_deadline(self.comm):
-            for peer in self._journal.peers:
+            for peer in self.journal.peers:
                 while peer.doing != ENDED:
-                    self._journal.wait_for(peer, ENDED)
-        self._journal.notes.close(ENDED)
+                    self.journal.wait_for(peer, ENDED)
+        self.journal.notes.close(ENDED)
         self.comm.close()
 
     @contextmanager
@@ -238,10 +239,10 @@ class Progress:
         is_main = threading.current_thread() is threading.main_thread()
         if not (is_main or internals.is_in_backward()):
             return
-        self._journal.exchange()
+        self.journal.exchange()
         self._refuse_vanished_host(what)
         is_long = time.monotonic() - begun > _STUCK_SECONDS
-        for peer in self._journal.peers:
+        for peer in self.journal.peers:
             if is_long and self._waits_for_us(peer):
                 raise self._stuck(peer, what)
             if is_long and self._may_wait_for_us(peer):
@@ -259,7 +260,7 @@ class Progress:
     def _refuse_vanished_host(self, what: str) -> None:
         peers = self.comm.peers
         lost = [peer for peer in peers if self._keepalive.has_vanished(peer.host)]
-        busy = [peers[peer.rank] for peer in self._journal.peers if peer.doing != ENDED]
+        busy = [peers[peer.rank] for peer in self.journal.peers if peer.doing != ENDED]
         # An error would make the launcher kill a worker that is still saving.
         if lost and (self._own.doing != ENDED or set(busy) <= set(lost)):
             raise LostWorkerError(
@@ -270,9 +271,9 @@ class Progress:
 
     def explain_failure(self) -> None:
         """Raise a UserError if a collective failed because a worker never reached it."""
-        self._journal.read()
+        self.journal.read()
         own = self._own.position
-        for peer in self._journal.peers:
+        for peer in self.journal.peers:
             is_absent = peer.position.collectives < own.collectives
             # A worker that was ahead has already stopped with the same diagnosis.
             has_missed = is_absent and (peer.has_left or peer.position.passes > own.passes)
@@ -282,7 +283,7 @@ class Progress:
     def _refuse_other_collective(self, place: str) -> None:
         name = place.partition(" ")[0]
         own = self._own.position
-        for peer in self._journal.peers:
+        for peer in self.journal.peers:
             if peer.position.passes >= own.passes or not peer.doing:
                 continue
             if peer.doing.startswith(_AMONG_SOME):

@@ -262,7 +262,7 @@ def an_update_that_arrives_during_the_deadlock_check():
 
     def pause_until_it_arrives(*_):
         Path("waiting").touch()
-        while not collectives.progress._journal.notes.poll():
+        while not collectives.progress.journal.notes.poll():
             time.sleep(0.01)
         diagnosis.observers.remove(pause_until_it_arrives)
         collectives.progress.while_waiting("a step", time.monotonic())
