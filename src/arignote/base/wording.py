@@ -327,22 +327,31 @@ def call_too_many(rank: int) -> str:
 # Weights that should be equal
 
 
-def weights_differ(
-    model: str, names: Sequence[str], workers: tuple[str, str], steps: tuple[int, int]
-) -> str:
-    """Return the warning that the workers' weights have diverged under `qsgd`.
+def weights_diverged(model: str, names: Sequence[str]) -> str:
+    """Return the message that Arignote resynchronizes weights that have diverged under `qsgd`.
 
-    The warning does not name `qsgd`, because the user may have chosen `auto`.
-
-    Args:
-        steps: the range of steps in which the divergence began, where 0 is the start of training.
+    The message does not name `qsgd`, because the user may have chosen `auto`.
     """
     return (
-        f"the weights of {model} differ {_where(names, workers, steps)}, and Arignote does not "
-        "resynchronize weights while it synchronizes gradients. Check that all hosts use the same "
-        "code, settings and files (including checkpoints), and that the script does not modify "
-        "weights or gradients with values that differ between workers."
+        f"the weights of {model} have diverged between the workers (in {some_of(names)}). This "
+        "happens if the script modifies weights or gradients differently on each worker, as in "
+        "stochastic rounding with different seeds. Whenever Arignote finds such a difference, it "
+        "copies the first worker's weights to the other workers."
     )
+
+
+def local_steps_diverge(model: str, names: Sequence[str]) -> str:
+    """Return the warning that a script's unsynchronized steps have made the weights differ."""
+    return (
+        f"the weights of {model} differ between the workers (in {some_of(names)}), because the "
+        "script takes optimizer steps without synchronizing the gradients, for example under "
+        "no_sync(). As with plain DDP, the script must average the weights itself."
+    )
+
+
+def some_of(names: Sequence[str]) -> str:
+    """Return the first of the names, and the number of other names."""
+    return f"{names[0]} and {len(names) - 1:,} more" if len(names) > 1 else names[0]
 
 
 def frozen_weights_differ(
@@ -364,9 +373,8 @@ def frozen_weights_differ(
 def _where(names: Sequence[str], workers: tuple[str, str], steps: tuple[int, int]) -> str:
     first, last = steps
     since = f"step {last}" if first >= last else f"some point between steps {first} and {last}"
-    more = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
     return (
-        f"between {workers[0]} and {workers[1]} (in {names[0]}{more}, since "
+        f"between {workers[0]} and {workers[1]} (in {some_of(names)}, since "
         f"{since if first else 'the start'})"
     )
 

@@ -38,6 +38,8 @@ _STALE = 16
 _SMALLEST = 1e-3
 """The minimum weight magnitude that is assumed when computing the rounding tolerance."""
 _SETTINGS_TOLERANCE = 1e-5
+_IMPLEMENTATION = frozenset(("fused", "foreach", "capturable", "differentiable"))
+"""These settings do not change the update, and a script may choose them by the host's hardware."""
 _WHAT = "the comparison of the workers' weights"
 _USUAL_CAUSES = (
     "this usually happens when the script modifies weights or gradients differently on each "
@@ -111,7 +113,7 @@ class DriftCheck:
         for number, optimizer in enumerate(self._optimizers):
             for place, group in enumerate(optimizer.param_groups):
                 for key in optimizer.defaults:
-                    value = group.get(key)
+                    value = None if key in _IMPLEMENTATION else group.get(key)
                     # A setting may have several numbers, as Adam's betas do.
                     values = value if isinstance(value, tuple | list) else (value,)
                     for one in values:

@@ -164,9 +164,17 @@ def test_a_checkpoint_of_all_workers_gets_a_line(cli):
 
 @slow
 @pytest.mark.parametrize("stage", "03")
-def test_hosts_that_drift_apart_stop(cli, stage):
-    _, said = run(cli, "ab", EXACT, [f"drifts,stage={stage}"], code=1)
-    assert "weights differ between hosts before step 2 (in 0.weight" in one_error(said)
+def test_hosts_with_different_learning_rates_stop(cli, stage):
+    for after, words in ((0, "would train different models, because"), (2, "have diverged, and")):
+        _, said = run(cli, "ab", EXACT, [f"drifts,stage={stage},after={after}"], code=1)
+        assert f"{words} lr in parameter group 0 of" in one_error(said)
+
+
+@slow
+def test_diverged_weights_are_reset_to_the_first_hosts(cli):
+    cases = [*stages("rounds_randomly"), *stages("rounds_randomly,dtype=bf16", "02")]
+    _, said = run(cli, "aabb", EXACT, cases)
+    assert said.count("have diverged between the workers") == len(cases)
 
 
 @slow

@@ -564,7 +564,12 @@ class FrozenForNow(Plain):
 
 class UnlikeRates(Plain):
     def make_optimizer(self):
-        return torch.optim.SGD(self.net.parameters(), 0.4 + 0.01 * self.rank)
+        return torch.optim.SGD(self.net.parameters(), 0.4)
+
+    def step(self, step):
+        super().step(step)
+        # Rates that differ from the start would stop the run.
+        self.optimizer.param_groups[0]["lr"] = 0.4 + 0.01 * self.rank
 
 
 class LateJoin(Plain):

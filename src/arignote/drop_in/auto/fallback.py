@@ -97,7 +97,7 @@ def before_first_pass(parameters: list[nn.Parameter]) -> None:
     comm = process().groups.workers
     # A worker without any state takes part too, since it cannot know that the others have none.
     sizes = comm.allgather_object([tensor.numel() for tensor in tensors], _WHAT)
-    # If the sizes differ, the weights will diverge, and `checks/weight_check.py` reports that.
+    # If the sizes differ, the weights will diverge, and `ddp/drift.py` corrects that.
     if tensors and all(theirs == sizes[0] for theirs in sizes):
         with torch.no_grad():
             broadcast_differing_(tensors, comm, _WHAT)

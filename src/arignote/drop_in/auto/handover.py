@@ -56,7 +56,6 @@ class LiveWrapper:
 
     def hand_over(self, rule: str) -> None:
         """Replace DDP's reducers with Arignote's and start `rule`. All ranks must call this."""
-        from arignote.drop_in.checks import weight_check
         from arignote.drop_in.shares import weighted_gradients
 
         use_sessions(rule)
@@ -67,9 +66,6 @@ class LiveWrapper:
         if accelerator.is_gpu(self._wrapper.device):
             # Torch frees its cache only when an allocation fails, but WSL2 spills to RAM instead.
             accelerator.free_cached_memory()
-        # From now on the weights differ by design, which these checks would report.
-        for check in list(weight_check.mail().checks):
-            check.close()
         self._wrapper.ddp.reducer.ours.take_over()
         # These objects were still needed to split the data loaders' batches until now.
         weighted_gradients.close_all()

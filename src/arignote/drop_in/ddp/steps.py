@@ -10,14 +10,16 @@ from typing import Any
 
 import torch
 
+from arignote.base import rule_names
 from arignote.base.internals.reducer import common_parameters
 from arignote.base.log import logger
 from arignote.base.step_numbers import step_name
 from arignote.comm.notes import Notes, Topic
 from arignote.drop_in.checks import unused_rule
 from arignote.drop_in.checks.desync import Progress
+from arignote.drop_in.checks.same_optimizers import OptimizerCheck
 from arignote.drop_in.checks.sharded_optimizers import DividedUpdates
-from arignote.drop_in.checks.weight_check import WeightCheck, mail
+from arignote.drop_in.checks.weight_check import FrozenCheck, mail
 from arignote.drop_in.ddp.buffers import Receiver, Sender, follow_worker_0
 from arignote.drop_in.ddp.pass_start import PassStart
 from arignote.drop_in.frameworks import trainer
@@ -58,7 +60,10 @@ class Steps(EntryPoint):
         self._divided: DividedUpdates | None = None
         self._weighted = _weighted_steps(session)
         self._meter: Meter | None = None
-        self._frozen: WeightCheck | None = None
+        self._frozen: FrozenCheck | None = None
+        self._optimizer_check: OptimizerCheck | None = None
+        # After `auto` has switched, the optimizers have already been compared under qsgd.
+        self._compares_optimizers = session.comm.size > 1 and not rule_names.has_handed_over()
         self._rows = 0
         """The samples that forward passes have seen since the last step."""
         self._is_expecting = False
@@ -105,7 +110,7 @@ class Steps(EntryPoint):
         frozen = [name for name, parameter in parameters.items() if not parameter.requires_grad]
         if _trickles(session) and session.comm.size > 1:
             title, ranks = f"DDP({type(session.module).__name__})", range(session.comm.size)
-            check = WeightCheck(title, session.module, frozen, ranks, mail(), are_frozen=True)
+            check = FrozenCheck(title, session.module, frozen, ranks, mail())
             self._frozen = check if frozen else None
 
     def _watch_collectives(self, progress: Progress) -> None:
@@ -275,6 +280,8 @@ class Steps(EntryPoint):
             self._progress.on_pass(self.number)
         if self._frozen is not None:
             self._frozen.on_pass()
+        if self._compares_optimizers and self._optimizer_check is None:
+            self._optimizer_check = _optimizer_check(session)
 
     def _set_no_sync(self) -> None:
         """Disable gradient synchronization unless the last forward pass has requested it."""
@@ -336,6 +343,22 @@ class Steps(EntryPoint):
 def _trickles(session: Session) -> bool:
     options = session.rule.options
     return "trickle" in (session.name, getattr(getattr(options, "outer", None), "name", ""))
+
+
+def _optimizer_check(session: Session) -> OptimizerCheck:
+    reference = weakref.ref(session)
+
+    def names() -> dict[int, str]:
+        live = reference()
+        trained = () if live is None or live.is_closed else live.replica.trained
+        return {id(optimized(parameter)): str(index) for index, parameter in enumerate(trained)}
+
+    return OptimizerCheck(
+        [peer.rank for peer in session.comm.peers],
+        names,
+        lambda: of_process.passes,
+        has_local_steps=bool(session.rule.exchanges_weights),
+    )
 
 
 def _weighted_steps(session: Session) -> WeightedSteps | None:

@@ -20,6 +20,7 @@ from arignote.base import internals, wording
 from arignote.base.internals import fsdp as internals_fsdp
 from arignote.base.rule_names import rule_option
 from arignote.drop_in.checks import same_batches, unused_rule
+from arignote.drop_in.checks.same_optimizers import OptimizerCheck
 from arignote.drop_in.fsdp import first_use, hosts, with_qsgd
 from arignote.drop_in.fsdp.loads import loads
 from arignote.drop_in.fsdp.model import Model, models, unit_of
@@ -122,6 +123,7 @@ def _end_pass(reached: Sequence[Model]) -> None:
     if with_qsgd.is_running():
         for qsgd in with_qsgd.rules.values():
             qsgd.end_pass(_name_of(reached), [shard for model in reached for shard in model.shards])
+        _optimizer_check()
         return
     # The first start runs self-test backward passes, so `reduced` must already be empty.
     _start(reached)
@@ -131,6 +133,17 @@ def _end_pass(reached: Sequence[Model]) -> None:
         steps.average()
     for open_steps in optimizers.open_steps():
         open_steps.after_backward()
+
+
+@functools.cache
+def _optimizer_check() -> OptimizerCheck:
+    """Start comparing the optimizers under `qsgd`, which treats all FSDP models as one."""
+
+    def names() -> dict[int, str]:
+        running = list(models) if with_qsgd.is_running() else []
+        return {id(shard.parameter()): shard.name for model in running for shard in model.shards}
+
+    return OptimizerCheck([peer.rank for peer in hosts.grid().peers.peers], names)
 
 
 def _steps_of(some: Sequence[Model]) -> list[ShardedSteps]:

@@ -46,6 +46,18 @@ def differing(tensors: Sequence[Tensor], group: Any) -> list[Tensor]:
     return [tensor for tensor, is_equal in zip(tensors, equal, strict=True) if not is_equal]
 
 
+def broadcast_differing_(
+    tensors: Sequence[Tensor], source: int, group: Any, device: torch.device
+) -> None:
+    """Broadcast from rank `source` the tensors that differ. All ranks of `group` must call this."""
+    # The dummy first tensor selects the device for the comparison; the others may be offloaded.
+    for tensor in differing([torch.zeros(1, device=device), *tensors], group):
+        staged = tensor.to(device).contiguous()
+        dist.broadcast(staged, source, group)
+        if staged is not tensor:
+            tensor.copy_(staged)
+
+
 def cpu_checksums(tensors: Iterable[Tensor], device: torch.device) -> Tensor:
     """Hash each tensor on the CPU, and return the checksums as an int64 vector on `device`."""
     checksums = [checksum_of([tensor]) >> 1 for tensor in tensors]

@@ -66,7 +66,7 @@ class Mean:
             hosts.run_collective("the first step of DeepSpeed", self._begin)
         if self._rule:
             trickling = self._running_rule()
-            check = partial(self._drift.before_step, self._engine.module, trickling)
+            check = partial(self._drift.before_step, self._engine, trickling)
             return trickling.step(
                 partial(hosts.run_collective, "a step of DeepSpeed", check), update
             )
@@ -169,7 +169,7 @@ class Mean:
             if not self._has_begun:
                 self._begin()
             driver = self._driver
-            self._drift.before_step(self._engine.module)
+            self._drift.before_step(self._engine)
             # DeepSpeed has not queued the update yet, so reading the timings does not wait for it.
             driver.choose()
             if driver.trial is None:
@@ -198,7 +198,8 @@ class Mean:
         hosts.trained_engines.add(self._reference())
         if len(hosts.trained_engines) > 1 and process().rules_without_session:
             _warn_once(wording.trains_second_engine(equal_weights_rule()))
-        self._drift = Drift(grid.peers if self._is_partitioned else dist.group.WORLD, device)
+        group = grid.peers if self._is_partitioned else dist.group.WORLD
+        self._drift = Drift(group, device, has_local_steps=bool(self._rule))
         if self._rule:
             return
         if self._is_partitioned:
@@ -219,10 +220,12 @@ class Mean:
             self._candidate = Candidate(self._engine, driver, self._switch, lambda: self._has_read)
 
     def _count_step(self) -> None:
-        """Count one training step for the speedup estimate and the event log.
+        """Count one training step before its update, for the checks, the estimate and the log.
 
         Optimizer hooks cannot do this, because ZeRO calls them once per parameter group.
         """
+        if self._has_begun and not self._drift.has_compared_rates:
+            self._drift.compare_optimizers(self._engine)
         if self._has_begun and not self._rule:
             self._driver.estimate_speedup(takes_shares=False)
         meter().after_step(self)

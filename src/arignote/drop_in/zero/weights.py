@@ -26,7 +26,7 @@ from arignote.base.checksums import checksum_of
 from arignote.base.internals import deepspeed
 from arignote.comm.waiting import say
 from arignote.drop_in.auto.step_hooks import open_trials
-from arignote.drop_in.qsgd.start import differing
+from arignote.drop_in.qsgd.start import broadcast_differing_
 from arignote.drop_in.tracking import collectives
 from arignote.drop_in.unsupported import equal_weights_rule
 from arignote.drop_in.zero import hosts
@@ -60,15 +60,8 @@ def take_from_(source: int, tensors: Sequence[Tensor], device: torch.device) -> 
 
     All ranks of that cross-host group must call this.
     """
-    if not tensors:
-        return
-    peers = hosts.grid().peers
-    # The dummy first tensor selects the device for the comparison; the others may be offloaded.
-    for tensor in differing([torch.zeros(1, device=device), *tensors], peers):
-        staged = tensor.to(device)
-        dist.broadcast(staged, source, peers)
-        if staged is not tensor:
-            tensor.copy_(staged)
+    if tensors:
+        broadcast_differing_(tensors, source, hosts.grid().peers, device)
 
 
 def _broadcast(

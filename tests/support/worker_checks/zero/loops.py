@@ -250,12 +250,34 @@ def evaluates(stage, unserved=False, load="", **options):
         return {"result": engine(torch.ones(4, 11, device=engine.device)).cpu()}
 
 
-def drifts(stage):
-    """Train with different learning rates on the two hosts, so that their weights diverge."""
+def is_on_second_host():
+    return 2 * dist.get_rank() >= dist.get_world_size()
+
+
+def drifts(stage, after=0):
+    """Train with different learning rates on the two hosts, after some steps with the same rate."""
     engine = engine_for(network(), config_for(stage))
+    run_steps(engine, after)
     for group in engine.optimizer.param_groups:
-        group["lr"] /= 1 + 9 * (2 * dist.get_rank() >= dist.get_world_size())
-    run_steps(engine, 6)
+        group["lr"] /= 1 + 9 * is_on_second_host()
+    run_steps(engine, 12)
+
+
+def rounds_randomly(stage, **options):
+    """Disturb one update on the second host, and return weights that must be equal again."""
+    engine = engine_for(network(), config_for(stage, **options))
+
+    def disturb(optimizer, *_):
+        for group in optimizer.param_groups:
+            for master in group["params"]:
+                master.data += 0.5 * is_on_second_host()
+
+    run_steps(engine, 2)
+    with engine.basic_optimizer.register_step_post_hook(disturb):
+        run_steps(engine, 3)
+    run_steps(engine, 8)
+    with deepspeed.zero.GatheredParameters(list(engine.parameters())):
+        return {"weights": torch.cat([one.detach().flatten() for one in engine.parameters()]).cpu()}
 
 
 def lacks_memory():
