@@ -104,23 +104,6 @@ assert os.path.exists("stepped")
     subprocess.run([sys.executable, "-c", script], cwd=tmp_path, env=environment, check=True)
 
 
-def test_a_variable_comes_with_its_folder_and_a_secret_is_never_offered(site, disk):
-    (disk / "scans").mkdir(), (disk / "scans/a").write_text("voxels")
-    site.environment |= {"SCANS": str(disk / "scans"), "MY_TOKEN": "abc", "KEY_FILE": str(disk)}
-    script = """
-os.getenv("MY_TOKEN"), os.getenv("KEY_FILE")
-assert ("/mirrors/" in os.environ["SCANS"]) == bool(rank)
-assert Path(os.environ["SCANS"], "a").read_text() == "voxels"
-"""
-    options = f"""--set 'launch.environment=["SCANS"]' --copy '{disk}/scans'"""
-    with at_terminal(site, script) as (run, shown, keys):
-        *_, line, question = shown("[y/N] ").splitlines()
-        os.write(keys, b"Y\n")
-        rest = shown()
-    assert line.endswith(f"me@b is missing SCANS. Add {options} to send what it needs.")
-    assert f"Add {options} and restart?" in question and run.returncode == 0, rest
-
-
 def test_a_sent_variable_names_no_path_but_follows_one_that_is_named(site, disk):
     for name in ("named", "other"):
         (disk / name).mkdir(), (disk / name / "a").write_text(name.upper())

@@ -1,10 +1,9 @@
-"""Warnings about copied secrets, outdated remote files and logs that several shells write."""
+"""Backups of secrets, outdated remote files and logs that several shells write."""
 
 import pytest
 
 from arignote.ssh.disk import privacy
 from arignote.ssh.disk.listing import is_console_output
-from arignote.ssh.disk.tree import Scan
 
 
 @pytest.mark.parametrize(
@@ -19,30 +18,7 @@ def test_editor_backups_of_secrets_are_withheld(name):
 
 
 def test_backups_of_secrets_that_are_known_by_their_directory_are_withheld():
-    names = ["secrets.toml", "secrets.toml~", "settings~"]
-    assert privacy.secrets_in("/project/.streamlit", names) == {"secrets.toml~"}
-    assert privacy.secrets_in("/project/wandb", names) == {"settings~"}
-
-
-def test_likely_secrets_are_copied_with_a_warning(site):
-    names = [".env-prod", ".env_a", ".hf_token", ".s3cfg", ".secrets", ".streamlit/secrets.toml"]
-    (site.project / ".streamlit").mkdir()
-    for name in (*names, ".env-example", "secrets.toml"):
-        (site.project / name).write_text("token")
-    _, err = site.run("rank or write('.env_late')\nbarrier()")
-    assert {*names, ".env_late"} <= site.files(site.mirror()).keys()
-    assert f"arignote: {', '.join(names)} may contain secrets" in err
-    assert "arignote: .env_late may contain secrets" in err
-    (site.project / ".arignoteignore").write_text(".*")
-    assert "may contain secrets" not in site.run("")[1]
-
-
-def test_an_environment_with_a_name_like_a_secret_is_not_reported(tmp_path):
-    (tmp_path / ".env-gpu").mkdir()
-    (tmp_path / ".env-gpu/pyvenv.cfg").touch(), (tmp_path / ".env-prod").touch()
-    scan = Scan(tmp_path, is_filtered=True)
-    dict(scan.folders())
-    assert scan.sensitive == [".env-prod"]
+    assert privacy.secrets_in("/project/wandb", ["settings~", "other~"]) == {"settings~"}
 
 
 def test_an_outdated_remote_file_is_named_once_and_copy_fixes_it(site, homes):

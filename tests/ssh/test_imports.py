@@ -213,5 +213,5 @@ def test_a_command_after_env_is_read_in_its_own_directory(tmp_path, monkeypatch,
     words = ["env", *option, "A=1", "./go.sh", "../data", "--out=../../results"]
     paths = [one.path for one in NamedPaths(root, words, []).spellings()]
     assert paths == [root.parent / "results"]
-    assert command.is_shell_script(words) and command.variables_in(words) == {"EPOCHS"}
+    assert command.is_shell_script(words) and command.variables_in(words)[1] == {"EPOCHS"}
     assert not command.is_shell_script(["env", *option, "python", "train.py"])

@@ -31,7 +31,12 @@ from arignote.launch_common.hosts import is_here, refuse_inside_srun
 from arignote.launch_common.mpirun import find_mpirun, has_mpi4py
 from arignote.launch_common.placement import Placement, devices_here, place
 from arignote.launch_common.slurm_gpus import for_daemons
-from arignote.launch_common.variables import asked_variables, for_other_hosts, secrets_left
+from arignote.launch_common.variables import (
+    asked_variables,
+    for_other_hosts,
+    secrets_left,
+    without_secrets,
+)
 
 NO_MPI = (
     "no MPI found: this command needs the mpi4py package, and mpirun or mpiexec in this Python "
@@ -66,9 +71,9 @@ class Launched:
     """Another possible reason why MPI might fail to connect the hosts."""
 
     def shell(self) -> str:
-        """Return the launch command as a quoted shell command line."""
+        """Return the launch command as a quoted shell command line, hiding any secrets in it."""
         assignments = [f"{name}={shlex.quote(value)}" for name, value in self.variables.items()]
-        return " ".join([*assignments, shlex.join(self.argv)])
+        return without_secrets(" ".join([*assignments, shlex.join(self.argv)]))
 
 
 def prepare(

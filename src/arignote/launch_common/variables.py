@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 from collections.abc import Collection, Mapping
@@ -18,21 +19,34 @@ _NAMES = (
     *("CUDA_LAUNCH_BLOCKING", "CUDA_DEVICE_MAX_CONNECTIONS", "NVIDIA_TF32_OVERRIDE"),
     *("USE_HUB_KERNELS", "DO_NOT_TRACK"),
 )
-_PREFIXES = ("ARIGNOTE_", "NCCL_", "UCX_", "FI_", "I_MPI_", "MPI4PY_")
-"""Variables with these prefixes are always forwarded."""
-_LIBRARIES = (
+_PREFIXES = (
+    *("ARIGNOTE_", "NCCL_", "UCX_", "FI_", "I_MPI_", "MPI4PY_"),
     *("TORCH_", "PYTORCH_", "TORCHDYNAMO_", "TORCHINDUCTOR_", "TRITON_", "GLOO_"),
     *("CUBLAS_", "CUDNN_", "PL_", "LIGHTNING_", "AXOLOTL_", "YOLO_", "DS_", "DEEPSPEED_"),
     *("HF_", "HUGGINGFACE_", "HUGGING_FACE_", "TRANSFORMERS_", "TOKENIZERS_", "DATASETS_"),
     *("DIFFUSERS_", "SENTENCE_TRANSFORMERS_", "ACCELERATE_", "TRL_", "PEFT_", "TIKTOKEN_"),
     *("WANDB_", "MLFLOW_", "COMET_", "NEPTUNE_", "CLEARML_", "TENSORBOARD_", "TQDM_"),
 )
-"""The prefixes of common libraries, whose variables are forwarded unless they are secrets."""
+"""Variables with these prefixes are forwarded, unless they look like secrets."""
 _OF_THIS_HOST = ("WANDB_SERVICE", cuda_archs.VARIABLE)
 """Variables that describe a process or the GPUs on the local host."""
 
-_SECRET = "token|key|secret|password|passwd|pwd|credentials?|auth|authorization|headers?|cookies?"
-_SECRET_NAME = re.compile(rf"({_SECRET}|_pass)(_|$)", re.IGNORECASE)
+_SECRET = (
+    "token|key|secret|password|passwd|passphrase|pwd|credentials?|auth|authorization|headers?"
+    "|cookies?"
+)
+_SECRET_NAME = re.compile(rf"({_SECRET}|_pass|webhooks?)(_|$)|(^|_)(pat|pw|dsn)$", re.IGNORECASE)
+_OF_NETWORK = re.compile(r"_[PQR]KEY(?=_|$)")
+"""InfiniBand's keys, as in `NCCL_IB_PKEY`, select a partition or a buffer and are not secrets."""
+_MAY_BE_SETTING = re.compile(
+    r"(^|_)(bos|eos|pad|unk|mask|sep|cls|stop|start|end|special|image|max|min|num|per|sort|text"
+    r"|label|input|output|target|metric)_(token|key)(_|$)",
+    re.IGNORECASE,
+)
+_SHORT_NUMBER = re.compile(r"-?\d{1,5}(\.\d+)?")
+_PASSWORD = re.compile("pass|pw|secret", re.IGNORECASE)
+_LEAST_HIDDEN = 6
+"""The minimum length of a secret to hide. Shorter values would match unrelated text."""
 _SECRET_VALUE = re.compile(
     # A URL with an account, or a field in a query or in JSON.
     rf"://[^/\s]*@|({_SECRET}|sig|signature)[\"']?\s*[=:]",
@@ -56,7 +70,32 @@ def is_secret(name: str, value: str) -> bool:
 
 def names_secret(name: str) -> bool:
     """Return whether an environment variable's name suggests a secret or a path to one."""
-    return _SECRET_NAME.search(name) is not None
+    return _SECRET_NAME.search(_OF_NETWORK.sub("", name)) is not None
+
+
+def may_be_setting(name: str, value: str) -> bool:
+    """Return whether a variable with a name like a secret's may be an ordinary setting.
+
+    >>> may_be_setting("EOS_TOKEN", "</s>"), may_be_setting("TOKEN_BUDGET", "512")
+    (True, True)
+    >>> may_be_setting("DB_PW", "1234")
+    False
+    """
+    is_short = _SHORT_NUMBER.fullmatch(value) and not _PASSWORD.search(name)
+    return bool(is_short or value.lower() in _SWITCHES or _MAY_BE_SETTING.search(name))
+
+
+def without_secrets(text: str) -> str:
+    """Replace the value of each secret environment variable in `text` with `$NAME`."""
+    names = {
+        value: name
+        for name, value in os.environ.items()
+        if len(value) >= _LEAST_HIDDEN and value in text and is_secret(name, value)
+        # PWD and SSH_AUTH_SOCK, for example, only hold paths.
+        if not (may_be_setting(name, value) or (value[0] == "/" and os.path.lexists(value)))
+    }
+    values = "|".join(map(re.escape, sorted(names, key=len, reverse=True)))
+    return re.sub(values, lambda found: f"${names[found[0]]}", text) if names else text
 
 
 def for_other_hosts(environment: Mapping[str, str], asked: Collection[str]) -> dict[str, str]:
@@ -67,9 +106,9 @@ def for_other_hosts(environment: Mapping[str, str], asked: Collection[str]) -> d
     """
 
     def goes(name: str, value: str) -> bool:
-        if name in asked or name in _NAMES or name.startswith(_PREFIXES):
+        if name in asked or name in _NAMES:
             return True
-        is_of_library = name.startswith(_LIBRARIES) and name not in _OF_THIS_HOST
+        is_of_library = name.startswith(_PREFIXES) and name not in _OF_THIS_HOST
         return is_of_library and not is_secret(name, value)
 
     return {name: value for name, value in environment.items() if goes(name, value)}
@@ -77,7 +116,7 @@ def for_other_hosts(environment: Mapping[str, str], asked: Collection[str]) -> d
 
 def secrets_left(environment: Mapping[str, str], forwarded: Collection[str]) -> list[str]:
     """Return the names of library secrets, such as `HF_TOKEN`, that are set but not forwarded."""
-    left = (name for name in environment if name.startswith(_LIBRARIES) and name not in forwarded)
+    left = (name for name in environment if name.startswith(_PREFIXES) and name not in forwarded)
     return sorted(name for name in left if is_secret(name, environment[name]))
 
 

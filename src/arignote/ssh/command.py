@@ -18,6 +18,12 @@ _PYTHON_IN_SHELL = b"#!/bin/sh\n'''exec'"
 """The header of a pip console script if the interpreter's path is too long for a shebang."""
 _CHDIR = re.compile(r"(?:-C|--chdir=?)(.*)")
 _BINARY = b"\x7fELF"
+_COMMENT = re.compile(r"^\s*#.*|\s#\s[^\"'\n]*$", re.MULTILINE)
+_EXPANSION = re.compile(r"(?:(?<!\\)\$\{?[#!]?|\bprintenv\s+|\[\s+-v\s+)(\w+)")
+_ASSIGNMENT = re.compile(r"^(?:export\s+|readonly\s+|\s*local\s+)?(\w+)=")
+"""Matches an assignment that is not indented, and so probably does not depend on a condition."""
+_LOOP = re.compile(r"\bfor\s+(\w+)\s+in\b")
+_SCRIPT = re.compile(r"(?<![\w$./-])[\w./-]+\.(?:ba)?sh\b|(?<=\w)/[\w./-]+\.(?:ba)?sh\b")
 
 
 def portable(words: Sequence[str]) -> list[str]:
@@ -80,9 +86,18 @@ def is_shell_script(words: Sequence[str]) -> bool:
     return any(Path(word).name in _SHELLS for word in _interpreter(words[0]) or words[:1])
 
 
-def variables_in(words: Sequence[str]) -> set[str]:
-    """Return the names of the `$VARIABLES` used in a command or in its shell scripts."""
-    return {name for text in _shell_texts(words) for name in re.findall(r"\$\{?(\w+)", text)}
+def variables_in(words: Sequence[str]) -> tuple[set[str], set[str]]:
+    """Find the environment variables in a command and in its shell scripts.
+
+    Returns:
+        All words that may be names of variables, and the names whose inherited values are read.
+    """
+    text = _COMMENT.sub("", "\n".join(_shell_texts(words)))
+    mentioned, read, assigned = set(re.findall(r"\w+", text)), set[str](), set[str]()
+    for line in text.splitlines():
+        read |= {*_EXPANSION.findall(line)} - assigned - {*_LOOP.findall(line)}
+        assigned.update(_ASSIGNMENT.findall(line), _LOOP.findall(line))
+    return mentioned, read
 
 
 def sets_threads(words: Sequence[str]) -> bool:
@@ -95,8 +110,19 @@ def _shell_texts(words: Sequence[str]) -> list[str]:
     inner = without_env(words)
     is_script = [_start_of(word) and word.endswith((".sh", ".bash")) for word in inner]
     is_script[0] = bool(_interpreter(inner[0]))
-    files = (Path(word) for word, is_one in zip(inner, is_script, strict=True) if is_one)
-    return [*words, *(file.read_text(errors="replace") for file in files)]
+    files = [Path(word) for word, is_one in zip(inner, is_script, strict=True) if is_one]
+    texts, seen = [*words], {file.resolve() for file in files}
+    # The loop also visits the scripts that it appends, which the earlier ones run or source.
+    for file in files:
+        texts.append(text := file.read_text(errors="replace"))
+        for name in _SCRIPT.findall(_COMMENT.sub("", text)):
+            # The name may follow a directory that the script computes, as in `$HERE/common.sh`.
+            others = (Path(name), file.parent / name.lstrip("/"), Path(name.lstrip("/")))
+            other = next((one for one in others if _start_of(str(one))), None)
+            if other and other.resolve() not in seen:
+                seen.add(other.resolve())
+                files.append(other)
+    return texts
 
 
 def find(words: Sequence[str], path: str) -> list[str] | None:

@@ -21,6 +21,7 @@ from pathlib import Path
 
 from arignote.base.failure import has_lost_peer
 from arignote.base.wording import ALONE
+from arignote.launch_common.variables import without_secrets
 from arignote.ssh.log_dedup import Repeats, continues
 
 _HOLD_SECONDS = 3.0
@@ -108,8 +109,8 @@ class Console:
         """Whether to hold back worker 0's stack traces, because a worker has reported an error."""
 
     def say(self, line: str) -> None:
-        """Print a message to stderr with the `arignote:` prefix."""
-        self._insert(2, [f"arignote: {line}".encode(errors="replace")])
+        """Print a message to stderr with the `arignote:` prefix, hiding any secrets in it."""
+        self._insert(2, [f"arignote: {without_secrets(line)}".encode(errors="replace")])
 
     def show_crashes(self, host: str, tracebacks: Iterable[str]) -> None:
         """Print the tracebacks of Arignote's processes on a host, skipping any already shown."""

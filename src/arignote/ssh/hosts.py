@@ -21,7 +21,6 @@ from arignote.ssh.console import Console
 from arignote.ssh.outages import Outages
 from arignote.ssh.protocol.agent import Agent
 from arignote.ssh.protocol.events import Said
-from arignote.ssh.python import program
 from arignote.ssh.python.choice import Pythons
 from arignote.ssh.python.differences import Differences
 from arignote.ssh.python.failed_imports import FailedImports
@@ -66,10 +65,7 @@ class Hosts:
         """The tags of the agents whose connections we have abandoned."""
         self._listeners = [on_event]
         self.inputs = Inputs()
-        self._pythons, self.misses = (
-            Pythons(settings, console),
-            program.MissingVariables(settings, console),
-        )
+        self._pythons = Pythons(settings, console)
         self.differences, self.imports = Differences(), FailedImports()
         self.obeyed = 0
         """How many of the signals in `asked` have been dealt with."""
@@ -221,7 +217,6 @@ class Hosts:
 
     def _handle(self, event: Event) -> None:
         self.differences.hear(event)
-        self.misses.hear(event)
         self.imports.hear(event)
         for listener in self._listeners:
             listener(event)

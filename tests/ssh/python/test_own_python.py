@@ -1,15 +1,9 @@
 """A host with an environment of its own runs our project, and we say what else differs."""
 
-import re
-import subprocess
-import sys
-
 import pathspec
 import pytest
 import small_python
 from small_python import install
-
-from arignote.ssh.python.program import unforwarded_variables
 
 
 @pytest.fixture
@@ -102,41 +96,6 @@ def test_nproc_per_node_is_forwarded_unless_the_host_sets_it(site):
     assert site.files() == {"0": "2", "1": "2", "2": "8"} and "NPROC_PER_NODE" not in err
 
 
-def test_a_hint_follows_an_error_that_ends_with_an_empty_value(site):
-    site.environment["GPUS"] = "2"
-    script = "if not os.getenv('GPUS'): raise ValueError('Unsupported value: ')"
-    assert "Unsupported value. Hint: me@b is missing GPUS." in site.run(script, code=1)[1]
-
-
-def test_a_variable_that_stays_here_is_named_once_if_the_program_reads_it(site):
-    site.environment |= {"DATA_SET": "large", "UNREAD": "1", "CONDA_DEFAULT_ENV": "base"}
-    script = """
-os.environ.copy(), os.getenv("CONDA_DEFAULT_ENV"), os.getenv("NOWHERE"), "HF_TOKEN" in os.environ
-write(str(rank), os.environ.get("DATA_SET", "toy"))
-"""
-    _, err = site.run(script, hosts="localhost,me@b:2,me@shared")
-    (line,) = re.findall(".*reads the environment variable.*", err)
-    assert "variable DATA_SET," in line and "large" not in err and site.files()["1"] == "toy"
-    _, err = site.run(script, "--set", re.search("--set '(.*)'", line)[1])
-    assert "reads the environment variable" not in err and site.files()["1"] == "large"
-
-
-def test_a_variable_that_a_shell_script_mentions_is_named(site):
-    site.environment |= {"EPOCHS": "7", "UNREAD": "1"}
-    (site.project / "job.sh").write_text('#!/bin/sh\necho "${EPOCHS:-1} $NOWHERE"')
-    _, err = site.run("", program="job.sh")
-    assert re.findall(r"reads the environment variable (\w+)", err) == ["EPOCHS"]
-
-
-def test_the_variables_of_a_login_are_never_named():
-    usual = """HOME PATH TERM TERM_PROGRAM COLORTERM SSH_AUTH_SOCK CONDA_EXE LANG LC_ALL DISPLAY
-        XDG_RUNTIME_DIR CUDA_VISIBLE_DEVICES CUDA_HOME https_proxy PYTHONSTARTUP LS_COLORS _ CC
-        OMP_NUM_THREADS HF_TOKEN HF_HOME VSCODE_PID TMUX SSL_CERT_FILE WAYLAND_DISPLAY USER"""
-    own = ["DATA_SET", "SEED", "OPENAI_API_KEY", "AWS_PROFILE", "DATA_PATH", "DEBUG", "lr"]
-    own += ["DETERMINISTIC", "COLOR_JITTER", "LONG_TERM", "DISPLAY_EVERY"]
-    assert unforwarded_variables(dict.fromkeys([*usual.split(), *own], "text")) == own
-
-
 def test_the_version_of_an_editable_package_follows_its_source(tmp_path):
     from arignote.ssh.python.installed import exact_version
 
@@ -150,16 +109,3 @@ def test_the_version_of_an_editable_package_follows_its_source(tmp_path):
     link = f'{{"url": "file://{tmp_path}/clone", "dir_info": {{"editable": true}}}}'
     (tmp_path / "direct_url.json").write_text(link)
     assert version("a = 1", "") == version("a = 1", "other") != version("a = 2", "")
-
-
-@pytest.mark.slow
-def test_a_missed_variable_breaks_no_compiled_graph(tmp_path):
-    program = f"""
-import os, torch
-from arignote.ssh.worker.program import _watch
-_watch({{"SCALE", "LATER"}}, {str(tmp_path)!r})
-scaled = torch.compile(lambda x: x * int(os.getenv("SCALE", "3")), backend="eager", fullgraph=True)
-assert scaled(torch.ones(1)) == 3 and os.getenv("LATER") is None
-"""
-    subprocess.run([sys.executable, "-c", program], check=True)
-    assert (tmp_path / "unset-LATER").exists()

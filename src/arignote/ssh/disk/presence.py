@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from arignote.ssh.disk.listing import CACHES, is_log
-from arignote.ssh.disk.privacy import is_secret
+from arignote.ssh.worker import secret_names
 from arignote.ssh.worker.placeholders import is_placeholder
 
 _MOST_NAMES = 20_000
@@ -49,7 +49,7 @@ def examine(locations: list[str], since_ns: int, *, lists: bool) -> Presence | N
 def is_significant_name(name: str) -> bool:
     """Return False for hidden, temporary, cache, log and secret file names, and True otherwise."""
     is_passing = name.startswith((".", "tmp")) or name.endswith(_TEMPORARY)
-    return not (is_passing or name in CACHES or is_log(name) or is_secret(name))
+    return not (is_passing or name in CACHES or is_log(name) or secret_names.is_likely(name))
 
 
 def _sample(path: Path, size: int) -> str:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from arignote.ssh.connection import Event
 from arignote.ssh.disk import ignore
-from arignote.ssh.python import installed, program
+from arignote.ssh.python import installed
 from arignote.ssh.worker.reports import SearchPath
 
 _FAILED = re.compile(
@@ -109,7 +109,7 @@ def _locate(name: str, folders: Sequence[str]) -> LocalModule | None:
     """Find a module in `folders` as Python would, but without importing its parent packages."""
     first, *rest = name.split(".")
     found = _search(first, folders)
-    if not found and (locations := program.setup()["modules"].get(first)):
+    if not found and (locations := installed.working_modules().get(first)):
         # An editable install may provide the package through an import hook.
         location = Path.cwd() / locations[0]
         found = _search(location.stem, [str(location.parent)])

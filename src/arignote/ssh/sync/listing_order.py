@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from arignote.ssh.disk.listing import CACHES
-from arignote.ssh.disk.privacy import is_secret
+from arignote.ssh.worker import secret_names
 
 
 def in_order(names: Sequence[str], order: Sequence[str]) -> list[str]:
@@ -31,7 +31,7 @@ class Orders:
 
     def of(self, folder: Path, names: Sequence[str]) -> list[str]:
         """Sort `names` in the order in which the local host lists the directory `folder`."""
-        common = [name for name in names if not (name in CACHES or is_secret(name))]
+        common = [name for name in names if not (name in CACHES or secret_names.is_certain(name))]
         with self._lock:
             if not set(self._known.get(folder, ())).issuperset(common):
                 listed: list[str] = []

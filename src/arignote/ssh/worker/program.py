@@ -1,4 +1,4 @@
-"""Set up imports on a remote worker, and detect reads of unforwarded environment variables."""
+"""Set up imports on a remote worker, and install its other hooks for the user's program."""
 
 from __future__ import annotations
 
@@ -11,23 +11,21 @@ from functools import cache, partial
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import spec_from_file_location
 from itertools import takewhile
-from typing import Any
 
-from arignote.base.internals import launchers, registry
+from arignote.base.internals import launchers
 from arignote.base.internals.imports import namespace_spec
+from arignote.ssh.worker import variables
 from arignote.ssh.worker.reports import SearchPath, report
 
 PROGRAM = "program.json"
-"""The control file that holds the working directory and the results of `python/program.py`."""
+"""The control file that holds the working directory and the modules in it."""
 ACCELERATE_CONFIG = "default_config.yaml"
 """The control directory has this file if the user has run `accelerate config`."""
-UNSET = "unset-"
-"""The prefix of marker files for environment variables that the program read but did not get."""
 
 
 @cache
 def install() -> None:
-    """On a remote worker, install the import hooks, Accelerate config and `os.environ` monitor."""
+    """On a remote worker, install the import hooks, Accelerate config and `os.environ` hook."""
     folder = os.environ.get("ARIGNOTE_CONTROL")
     with suppress(OSError), open(f"{folder}/{PROGRAM}", "rb") as file:
         if folder and os.fstat(file.fileno()).st_uid == os.geteuid():
@@ -38,8 +36,7 @@ def install() -> None:
             if setup["modules"]:
                 sys.meta_path.insert(0, _Finder(setup["root"], setup["modules"]))
             sys.meta_path.insert(0, _PathReporter())
-            if unset := set(setup["variables"]) - os.environ.keys():
-                _watch(unset, folder)
+            variables.install(folder)
 
 
 def _accelerate_config(folder: str, usual: str, found: str) -> str:
@@ -101,28 +98,3 @@ class _PathReporter:
             self._reported.add(folders)
             with suppress(OSError):
                 report(SearchPath(list(map(os.path.abspath, folders))))
-
-
-def _watch(unset: set[str], folder: str) -> None:
-    plain = type(os.environ)
-
-    def read(self: Any, key: str) -> str:
-        try:
-            return plain.__getitem__(self, key)
-        except KeyError:
-            if key in unset and not _is_traced():
-                _mark(f"{folder}/{UNSET}{key}")
-            raise
-
-    registry.replace(os.environ, "__class__", type(plain.__name__, (plain,), {"__getitem__": read}))
-
-
-def _is_traced() -> bool:
-    """Return whether torch.compile is tracing, in which case file I/O would break the graph."""
-    compiler: Any = sys.modules.get("torch.compiler")
-    return hasattr(compiler, "is_dynamo_compiling") and compiler.is_dynamo_compiling()
-
-
-def _mark(path: str) -> None:
-    with suppress(OSError):
-        os.close(os.open(path, os.O_CREAT))

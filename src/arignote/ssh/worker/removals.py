@@ -14,7 +14,7 @@ from functools import partial, wraps
 from typing import Any
 
 from arignote.base.internals import registry
-from arignote.ssh.worker import checkpoint_paths
+from arignote.ssh.worker import checkpoint_paths, datasets_ledger
 from arignote.ssh.worker.outside_uses import WRITES
 from arignote.ssh.worker.paths import Paths
 from arignote.ssh.worker.replacing import replace
@@ -92,6 +92,7 @@ def _rename(paths: Paths, original: Function) -> Function:
             checkpoint_paths.note_write(new)
         else:
             paths.uses.note(WRITES, new)
+            datasets_ledger.note_rename(new)
         if source and must_wait:
             paths.agent.disk.after_move(source)
 

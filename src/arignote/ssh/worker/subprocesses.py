@@ -14,10 +14,12 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import wraps
 from typing import Any
 
 from arignote.base.internals import registry
+from arignote.ssh.worker import variables
 from arignote.ssh.worker.paths import paths
 from arignote.ssh.worker.protocol import Need
 from arignote.ssh.worker.replacing import replace
@@ -63,6 +65,8 @@ def _of_popen(_: Any, args: Any, *__: Any, **options: Any) -> tuple[list[Any], A
 def _starting(original: Function, command_of: Callable[..., tuple[list[Any], Any]]) -> Function:
     @wraps(original)
     def start(*arguments: Any, **options: Any) -> Any:
+        with suppress(TypeError, ValueError, LookupError, OSError), paths().for_program():
+            variables.request_for([*map(os.fsdecode, command_of(*arguments, **options)[0])])
         if paths().agent.has_copies:
             try:
                 words, folder = command_of(*arguments, **options)

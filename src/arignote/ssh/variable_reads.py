@@ -1,0 +1,180 @@
+"""Forward the environment variables that a remote program reads and only the local host sets.
+
+A value that cannot be a secret is forwarded at once. The user has to agree to any other value,
+because a variable's name does not always reveal a secret. `worker/variables.py` makes the requests.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import threading
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from arignote.base.errors import ArignoteError
+from arignote.launch_common.variables import (
+    for_other_hosts,
+    is_secret,
+    may_be_setting,
+    names_secret,
+    secrets_left,
+)
+from arignote.ssh import command
+from arignote.ssh.connection import Event
+from arignote.ssh.console import Console
+from arignote.ssh.hosts import Hosts
+from arignote.ssh.job import Job
+from arignote.ssh.protocol.events import Mark
+from arignote.ssh.remedy import Difference, Remedy
+from arignote.ssh.worker.variables import UNSET
+
+_OF_EACH_HOST = re.compile(
+    # The login, the shell, the terminal and the desktop.
+    r"_.*|HOME|USER(NAME)?|LOGNAME|LNAME|HOST(NAME|TYPE)?|SHELL|SHLVL|(OLD)?PWD|MAIL|PS\d|TZ(DIR)?"
+    r"|TE?MP(DIR)?|LANG(UAGE)?|LINES|COLUMNS|EDITOR|VISUAL|BROWSER|(MAN)?PAGER|LESS.*|CI|STY"
+    r"|TERM(_.*|INFO.*|CAP|INAL.*)?|COLOR(TERM|FGBG)|(NO|FORCE)_COLOR|CLICOLOR.*|LS_?COLORS"
+    r"|(WAYLAND_)?DISPLAY|TMUX.*|DESKTOP_.*|SESSION_MANAGER|WINDOW(ID|PATH)|GDMSESSION|XMODIFIERS"
+    r"|(LC|SSH|SUDO|XDG|DBUS|GPG|GTK|GDK|QT|GNOME|KDE|WSL2?|WT|VTE|KITTY|BASH|ZSH|SYSTEMD)_.*"
+    r"|(ITERM|KONSOLE|ALACRITTY|WEZTERM|GHOSTTY|ZELLIJ|SNAP|GIO|GSETTINGS|PULSE|TTY)_.*|WSLENV"
+    r"|INSIDE_EMACS|INVOCATION_ID|JOURNAL_STREAM|MOTD_SHOWN|DEBIAN_FRONTEND|container|KRB5.*"
+    r"|E?UID|GID|OSTYPE|MACHTYPE|HIST(FILE|SIZE|CONTROL)|PROMPT_COMMAND|SHELLOPTS|IFS"
+    r"|XAUTHORITY|(VSCODE|PYCHARM|PYDEVD|DEBUGPY|JPY|JUPYTER|PYTEST|COVERAGE|GIT|GITHUB)_.*"
+    # Software, cache and certificate locations, and proxy settings.
+    r"|PYTHON.*|(CONDA|MAMBA|PIXI|PYENV|VIRTUAL|PIP|UV|POETRY|SETUPTOOLS|LD|NIX|LMOD)_.*"
+    r"|(C|MAN|INFO|MODULE|LIBRARY_|PKG_CONFIG_|C_INCLUDE_|CPLUS_INCLUDE_|CLASS|GO|NLS)PATH"
+    r"|(CMAKE|NVCC|CCACHE|OPENSSL|FONTCONFIG|SPACK|HOMEBREW|NVM|CARGO|RUSTUP|GDAL|OCL|LIBGL)_.*"
+    r"|CC|CXX|CPP|GCC|GXX|FC|AR|AS|LD|NM|RANLIB|STRIP|LDSHARED|CUDA(HOST)?CXX|MAX_JOBS"
+    r"|(C|CXX|CPP|F|LD|ARCH|MAKE|M)FLAGS|MAKELEVEL|LOADEDMODULES|MODULESHOME|EB(ROOT|VERSION).*"
+    r"|(ROCM|HIP|JAVA|MPI|CUTLASS|CONDA)_(HOME|PATH|ROOT|VERSION)|MKLROOT|MPL(BACKEND|CONFIGDIR)"
+    r"|(NUMBA|CUPY|JAX|VLLM|FLASHINFER|MODELSCOPE|KERAS|RAY|JOBLIB)_\w*(CACHE|DIR|HOME|FOLDER)\w*"
+    r"|IPYTHONDIR|NLTK_DATA|XML_CATALOG_FILES|SSL_CERT_.*|SSLKEYLOGFILE|.*_CA_BUNDLE|(?i:.*_proxy)"
+    # The cloud account and the platform.
+    r"|(AWS|AZURE|CLOUDSDK|GCE|GOOGLE_CLOUD|COLAB|KAGGLE|DATABRICKS|SAGEMAKER|SM|RUNPOD|VAST)_.*"
+    # Devices, threads, and variables that a scheduler or Arignote sets for each host.
+    r"|.*_VISIBLE_DEVICES|.*_THREADS|(CUDA|NVIDIA|NV|KMP|G?OMP|MKL|OPENBLAS|MALLOC|HSA)_.*"
+    r"|(SLURM|PBS|LSB|SGE|KUBERNETES|OMPI|PMIX?|ARIGNOTE)_.*|THP_MEM_ALLOC_ENABLE|WANDB_SERVICE"
+    r"|TORCH_CUDA_ARCH_LIST|NPROC_PER_NODE|(LOCAL_|NODE_|GROUP_)?RANK|(LOCAL_)?WORLD_SIZE"
+)
+"""Environment variables that Python and libraries read, and that should differ between hosts."""
+_SOFTWARE = re.compile(
+    r"/(etc|s?bin|lib(32|64)?|run(?!/media/)|snap|nix|usr(?!/(src|share|local/share)/)"
+    r"|opt/(cuda|rocm|intel|nvidia|amazon|hpcx|\w*conda)[^/]*)[/:].*"
+)
+"""Matches a path in the local host's software, whatever the name of its variable."""
+_NUMBER = r"[+-]?(\d{1,12}(\.\d*)?|\.\d+)([eE][+-]?\d{1,3})?"
+_WORD = r"([a-z]{1,16}|([a-z]{1,4}|b?float)\d{1,2})"
+"""A lowercase word, which may be a name such as `bf16`. Longer words with digits may be secrets."""
+_PLAIN = re.compile(
+    rf"|{_NUMBER}(, ?{_NUMBER})*|(?i:true|false|yes|no|on|off|none|y|n)"
+    rf"|(?=.{{1,20}}$)(?!(hf|sk|pk|gh.|glpat|xox.)[_-]){_WORD}([_-]{_WORD})?",
+    re.ASCII,
+)
+
+
+def unforwarded_variables(environment: Mapping[str, str]) -> list[str]:
+    """Return the names of the local variables that are only forwarded if a program reads them.
+
+    Host-specific variables and the secrets of common libraries are omitted.
+    """
+    known = {*for_other_hosts(environment, ()), *secrets_left(environment, ())}
+    python = tuple(f"{sys.prefix}/{folder}" for folder in ("bin", "lib", "include"))
+
+    def is_of_host(name: str, value: str) -> bool:
+        is_software = _SOFTWARE.fullmatch(f"{value}/") and not Path(value).is_relative_to(
+            Path.cwd()
+        )
+        return bool(_OF_EACH_HOST.fullmatch(name) or is_software or value.startswith(python))
+
+    return [
+        name
+        for name, value in environment.items()
+        if name not in known and name.isidentifier() and not is_of_host(name, value)
+    ]
+
+
+def is_harmless(name: str, value: str) -> bool:
+    """Return whether a variable may be forwarded without asking the user.
+
+    >>> is_harmless("LR", "1e-3"), is_harmless("DTYPE", "bf16"), is_harmless("LOGIN", "Xk29fq")
+    (True, True, False)
+    """
+    if is_secret(name, value) or (names_secret(name) and not may_be_setting(name, value)):
+        return False
+    return bool(_PLAIN.fullmatch(value)) or os.path.exists(os.path.expanduser(value))  # noqa: PTH110, PTH111
+
+
+class VariableReads:
+    """Answers the remote workers' requests for environment variables during a run.
+
+    Args:
+        moved_to: replaces the local paths in variables with a host's paths.
+    """
+
+    def __init__(
+        self,
+        hosts: Hosts,
+        job: Job,
+        console: Console,
+        moved_to: Callable[[str, Mapping[str, str]], dict[str, str]],
+    ) -> None:
+        self._hosts, self._job, self._console, self._moved_to = hosts, job, console, moved_to
+        self._names = unforwarded_variables(os.environ)
+        self._said: set[str] = set()
+        hosts.listen(self._hear)
+
+    def setup_for(self, host: str) -> dict[str, object]:
+        """Return the `variables` that `host/program_setup.py` needs for a remote host."""
+        # A shell cannot request a variable, so we search its scripts in advance.
+        words = self._job.words
+        mentioned, read = (
+            command.variables_in(words) if command.is_shell_script(words) else ((), ())
+        )
+        values = {name: os.environ[name] for name in self._names if name in mentioned}
+        values = {name: value for name, value in values.items() if is_harmless(name, value)}
+        return {
+            "names": self._names,
+            "values": self._moved_to(host, values),
+            "read": [name for name in self._names if name in read or name in values],
+        }
+
+    def _hear(self, event: Event) -> None:
+        if not (isinstance(event.news, Mark) and event.news.name.startswith(UNSET)):
+            return
+        name, agent = event.news.name.removeprefix(UNSET), self._hosts.by_name[event.host].agent
+        value = self._value_for(event.host, name) if name in self._names else None
+
+        def answer() -> None:
+            with suppress(ArignoteError):
+                agent.torchrun.answer(name, value)
+
+        threading.Thread(target=answer, daemon=True).start()
+
+    def _value_for(self, host: str, name: str) -> str | None:
+        """Return the value to send to `host`, or tell the user why there is none."""
+        value, asked = os.environ[name], self._job.settings.environment
+        if is_harmless(name, value):
+            self._say_once(f"forwarding the environment variable {name}, which your script reads")
+            return self._moved_to(host, {name: value})[name]
+        remedy = Remedy(environment=[*asked, name])
+        if names_secret(name) and not may_be_setting(name, value):
+            # A script often needs a token on rank 0 only, so the run continues.
+            self._say_once(
+                f"your script reads the environment variable {name}, which looks like a secret and "
+                f"is not forwarded to remote hosts. Add {remedy} to forward it."
+            )
+        else:
+            what = f"your script reads the environment variable {name}, which is not set on {host}"
+            advice = (
+                f"Arignote does not forward {name} without your consent, because its value may be "
+                "a secret. If no worker needs it, unset it."
+            )
+            self._hosts.inputs.report(Difference(host, what, remedy, advice))
+        return None
+
+    def _say_once(self, line: str) -> None:
+        if line not in self._said:
+            self._said.add(line)
+            self._console.say(line)

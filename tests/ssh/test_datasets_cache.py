@@ -1,0 +1,44 @@
+"""Clearing the local `datasets` cache also discards what our runs have cached on remote hosts."""
+
+import shutil
+
+CACHE = ".cache/huggingface/datasets"
+SCRIPT = f"""
+cache, found = Path.home() / {CACHE!r}, []
+for name in ("json", "wiki"):
+    # As in `datasets`, a result has another name on each host, and is renamed when it is complete.
+    if not (table := cache / name / f"default/0.0.0/ab/cache-{{rank}}.arrow").exists():
+        write(table.with_name("tmp"), sys.argv[1])
+        shutil.move(table.with_name("tmp"), table)
+    found.append(table.read_text())
+if not (built := cache / "generator/default/0.0.0").exists():
+    write(f"{{built}}.incomplete/train.arrow", sys.argv[1])
+    shutil.move(f"{{built}}.incomplete", built)
+write(str(rank), " ".join([*found, (built / "train.arrow").read_text()]))
+"""
+
+
+def results(site, version, **given):
+    site.run(SCRIPT, arguments=[version], **given)
+    assert site.files()["0"] == site.files()["1"]
+    return site.files()["1"]
+
+
+def test_remote_results_last_as_long_as_the_local_results(site):
+    own = site.homes / "b" / CACHE / "json/default/0.0.0/ab/cache-own.arrow"
+    own.parent.mkdir(parents=True), own.write_text("the remote user's")
+    local = site.homes / "shared"
+    assert results(site, "1") == results(site, "2") == "1 1 1"
+    shutil.rmtree(local / CACHE / "json")
+    assert results(site, "3") == results(site, "4") == "3 1 1"
+    shutil.rmtree(local / ".cache")
+    assert results(site, "5") == "5 5 5" and own.exists()
+
+
+def test_a_cache_that_the_hosts_share_is_left_alone(site):
+    site.environment["HOME"] = str(site.homes / "b")
+    script = SCRIPT.replace("cache, found", "rank or meet('turn')\ncache, found") + "meet('turn')"
+    site.run(script, arguments=["1"])
+    (site.homes / "b" / CACHE / "json/default/0.0.0/ab/cache-0.arrow").unlink()
+    site.run(script, arguments=["2"])
+    assert site.files() == {"0": "2 1 1", "1": "1 1 1"}

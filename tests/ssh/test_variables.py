@@ -1,0 +1,139 @@
+"""Remote workers get the environment variables that they read, except for possible secrets."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from arignote.launch_common.variables import for_other_hosts, secrets_left, without_secrets
+from arignote.ssh import command
+from arignote.ssh.variable_reads import is_harmless, unforwarded_variables
+
+
+def test_a_harmless_variable_is_forwarded_only_if_the_program_reads_it(site):
+    (site.project / "rows.csv").touch()
+    site.environment |= {"LR": "1e-3", "SIZE": "large", "ROWS": str(site.project / "rows.csv")}
+    site.environment |= {"UNREAD": "unreadword", "OPAQUE": "Xk-29!", "CONDA_DEFAULT_ENV": "base"}
+    script = """
+os.environ.copy(), os.getenv("NOWHERE"), "HF_TOKEN" in os.environ
+assert not rank or not os.getenv("CONDA_DEFAULT_ENV")
+assert os.path.samefile(os.environ["ROWS"], "rows.csv")
+write(str(rank), os.environ.setdefault("LR", "0.1") + os.environ.get("SIZE", "toy"))
+control = Path(os.environ["ARIGNOTE_CONTROL"])
+texts = [str(os.environ), *(path.read_text() for path in control.iterdir() if path.is_file())]
+assert not rank or "unread" + "word" not in "".join(texts)
+"""
+    _, err = site.run(script, hosts="localhost,me@b:2,me@shared")
+    assert [site.files()[rank] for rank in "0123"] == ["1e-3large"] * 4
+    assert re.findall(r"forwarding the environment variable (\w+)", err) == ["ROWS", "LR", "SIZE"]
+
+
+def test_a_deleted_variable_does_not_come_back_in_a_child_process(site):
+    site.environment |= dict.fromkeys("ABCD", "1")
+    script = """
+import subprocess
+del os.environ["A"]
+os.environ.pop("B")
+child = "import os; print([name for name in 'ABC' if name in os.environ], end='')"
+found = subprocess.check_output([sys.executable, "-c", child], text=True)
+write(str(rank), found + subprocess.check_output("printf $D", shell=True, text=True))
+"""
+    site.run(script)
+    assert site.files() == {"0": "['C']1", "1": "['C']1"}
+
+
+def test_any_other_value_stops_the_run_until_the_user_forwards_it(site):
+    site.environment |= {"MODEL": "Org/Net-7B", "EOS_TOKEN": "</made-up>"}
+    script = "rank and write('1', os.getenv('MODEL', '') + os.getenv('EOS_TOKEN', ''))"
+    _, err = site.run(script, code=2)
+    assert "Net-7B" not in err and b"Net-7B" not in site.traces_on()
+    site.run(script, "--set", re.search("--set '(launch.environment=.*?)'", err)[1])
+    assert site.files()["1"] == "Org/Net-7B</made-up>"
+
+
+def test_a_secret_is_withheld_and_never_printed_but_does_not_stop_the_run(site):
+    secrets = {"GH_PAT": "madeupword", "DB_PW": "12345678", "SLACK_WEBHOOK_URL": "https://x/Made"}
+    site.environment |= secrets
+    script = f"""
+assert all((name in os.environ) != bool(rank) for name in {list(secrets)})
+"""
+    _, err = site.run(script)
+    assert all(f"{name}, which looks like a secret" in err for name in secrets)
+    assert not any(value in err for value in secrets.values())
+
+
+def test_a_shell_script_gets_its_variables(site):
+    site.environment |= {"EPOCHS": "7", "INNER": "on", "TAG": "Not plain", "NOTE": "Not plain"}
+    (site.project / "lib").mkdir()
+    (site.project / "lib/common.sh").write_text("MODE=${INNER:-off}")
+    job = '#!/bin/sh\n# uses $NOTE\n. ./lib/common.sh\nTAG=a\necho "${EPOCHS:-1} $MODE $TAG" >$RANK'
+    (site.project / "job.sh").write_text(job)
+    _, err = site.run("", program="job.sh")
+    assert site.files()["0"] == site.files()["1"] == "7 on a\n"
+    assert {*re.findall(r"forwarding the environment variable (\w+)", err)} == {"EPOCHS", "INNER"}
+    (site.project / "job.sh").write_text('#!/bin/sh\nTAG="${TAG:-a}"')
+    assert '["TAG"]' in site.run("", program="job.sh", code=2)[1]
+
+
+def test_the_reads_of_a_shell_command():
+    text = 'for F in a; do echo $F \\$G; done\nif x; then\n  H=1\nfi\necho $H ${#I} "a # $J"'
+    assert command.variables_in(["sh", "-c", text])[1] == {"H", "I", "J"}
+
+
+@pytest.mark.parametrize(
+    ("harmless", "others"),
+    [
+        (["", "3", "-0.5", "3e-4", "0.9,0.95", "True"], ["1" * 16, "1.2.3.4"]),
+        (["cosine", "adamw_torch", "bf16", "bfloat16"], ["hunter2", "a3f9c2e1", "a" * 20, "Word"]),
+        ([".", "/"], ["/no/such/path", "hf_madeup", "sk-madeup", "db://me:word@host"]),
+    ],
+)
+def test_which_values_are_forwarded_without_asking(harmless, others):
+    assert [value for value in (*harmless, *others) if is_harmless("X", value)] == harmless
+
+
+def test_the_variables_of_a_host_are_never_forwarded():
+    usual = """HOME PATH TERM TERM_PROGRAM COLORTERM SSH_AUTH_SOCK CONDA_EXE LANG LC_ALL DISPLAY
+        XDG_RUNTIME_DIR CUDA_VISIBLE_DEVICES CUDA_HOME https_proxy PYTHONSTARTUP LS_COLORS _ CC
+        OMP_NUM_THREADS HF_TOKEN HF_HOME VSCODE_PID TMUX SSL_CERT_FILE WAYLAND_DISPLAY USER
+        AWS_PROFILE MPLCONFIGDIR NUMBA_CACHE_DIR MKL_THREADING_LAYER MAX_JOBS COLAB_GPU"""
+    own = ["DATA_SET", "SEED", "OPENAI_API_KEY", "DATA_PATH", "DEBUG", "lr", "CACHE_DIR"]
+    own += ["DETERMINISTIC", "COLOR_JITTER", "LONG_TERM", "DISPLAY_EVERY"]
+    software = {"TOOL": "/usr/local/tool", "SDK": "/opt/cuda-12", "LIBS": f"{sys.prefix}/lib"}
+    assert unforwarded_variables(dict.fromkeys([*usual.split(), *own], "text") | software) == own
+
+
+@pytest.mark.parametrize("prefix", ["ARIGNOTE", "NCCL", "UCX", "FI", "I_MPI", "MPI4PY"])
+def test_no_prefix_bypasses_the_test_for_secrets(prefix):
+    settings = {f"{prefix}_DEBUG": "INFO", f"{prefix}_IB_PKEY": "0x8001"}
+    environment = settings | {f"{prefix}_API_KEY": "made-up"}
+    assert for_other_hosts(environment, ()) == settings
+    assert secrets_left(environment, settings) == [f"{prefix}_API_KEY"]
+
+
+def test_a_secret_in_a_message_is_replaced_with_its_name(monkeypatch, tmp_path):
+    for name, value in {"HF_TOKEN": "hf_made.up", "PWD": tmp_path, "SORT_KEY": "length"}.items():
+        monkeypatch.setenv(name, str(value))
+    rest = f" in {tmp_path} by length"
+    assert without_secrets(f"--token=hf_made.up{rest}") == f"--token=$HF_TOKEN{rest}"
+
+
+def test_no_error_and_no_dry_run_prints_a_secret(site):
+    site.environment["HF_TOKEN"] = "hf_madeUp"
+    assert "$HF_TOKEN" in site.run("", "--dry-run", arguments=["--token", "hf_madeUp"])[0]
+    assert "named '$HF_TOKEN'" in site.run("", program="hf_madeUp", code=2)[1]
+
+
+@pytest.mark.slow
+def test_a_compiled_function_gets_a_variable_without_a_graph_break(tmp_path):
+    (tmp_path / "answer-SCALE").write_text('"5"')
+    program = f"""
+import os, torch
+from arignote.ssh.worker import variables
+os.environ["ARIGNOTE_UNSENT"] = "SCALE"
+variables.install({str(tmp_path)!r})
+scaled = torch.compile(lambda x: x * int(os.getenv("SCALE", "3")), backend="eager", fullgraph=True)
+assert scaled(torch.ones(1)) == 5 and os.getenv("SCALE") == "5" and scaled(torch.ones(1)) == 5
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
