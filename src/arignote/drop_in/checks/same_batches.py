@@ -8,9 +8,8 @@ ignored, because the targets may still differ.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import is_dataclass
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -18,9 +17,8 @@ import torch
 from torch import Tensor
 
 from arignote.base import env_vars, internals, wording
-from arignote.base.internals import reducer
-from arignote.base.internals.ddp import can_replace_reducer
 from arignote.comm.waiting import say
+from arignote.drop_in.checks import inputs
 from arignote.session.record import of_process
 
 if TYPE_CHECKING:
@@ -32,33 +30,20 @@ _LEAST_DISTINCT = 3
 """The minimum number of distinct checksums. Even a constant input has two if a batch is smaller."""
 _ELEMENTS = 4096
 """Elements sampled per tensor, enough that padding or a shared prompt cannot fill the sample."""
-_MOST_DEPTH = 6
-_is_over = False
-_patches: list[internals.Holder] = []
+_listening: list[internals.Holder] = []
 
 
 def watch_wrappers() -> None:
-    """Patch DDP so that the inputs of its forward passes are checked for duplicate batches."""
-    if can_replace_reducer():
-        _patches.append(reducer.patch_of_inputs(_before_wrapper).hold())
+    """Check the inputs of the first DDP and FSDP forward passes for duplicate batches."""
+    _listening.append(inputs.listen(_before_forward))
 
 
-def _before_wrapper(ddp: Any, inputs: Any) -> None:
-    if _is_over or not torch.distributed.is_initialized():
+def _before_forward(module: torch.nn.Module, given: Any) -> None:
+    if not module.training or of_process.rank is None:
         return
-    # The workers of different groups may share a batch on purpose, as in tensor parallelism.
-    if ddp.process_group.size() == torch.distributed.get_world_size():
-        before_forward(ddp.module, inputs)
-
-
-def before_forward(module: torch.nn.Module, inputs: Any) -> None:
-    """Check the inputs of a forward pass for batches that are duplicated across workers."""
-    global _is_over
-    trains = module.training and torch.is_grad_enabled()
-    if trains and not _is_over and of_process.rank is not None:
-        _is_over = (check := _check()) is None or check.note(inputs)
-    while _is_over and _patches:
-        _patches.pop().remove()
+    if (check := _check()) is None or check.note(given):
+        while _listening:
+            _listening.pop().remove()
 
 
 @cache
@@ -87,11 +72,11 @@ class InputCheck:
         """The checksums by rank. The list is empty if a worker's inputs cannot be inspected."""
         self._has_ended = False
 
-    def note(self, inputs: Any) -> bool:
+    def note(self, given: Any) -> bool:
         """Sample the inputs of a forward pass, and return whether this worker's check is done."""
         from arignote.base import accelerator
 
-        leaves = list(_leaves(inputs, _MOST_DEPTH))
+        leaves = list(inputs.leaves(given))
         devices = {leaf.device for leaf in leaves if isinstance(leaf, Tensor)}
         if any(map(accelerator.is_capturing, devices)):
             return False
@@ -141,23 +126,6 @@ def first_equal_pair(checksums: Sequence[Sequence[int]]) -> tuple[int, int] | No
         if len(set(own)) >= _LEAST_DISTINCT and (first := checksums.index(own)) != rank:
             return first, rank
     return None
-
-
-def _leaves(value: Any, depth: int) -> Iterator[Any]:
-    """Yield the leaves of a nested input, except scalars, which may just be step counters."""
-    if isinstance(value, Tensor):
-        is_plain = value.layout == torch.strided and not internals.is_wrapper(value)
-        if not is_plain or value.is_nested or value.is_meta or value.is_quantized:
-            yield object()
-        elif value.numel() > 1:
-            yield value
-    elif isinstance(value, Mapping | list | tuple) and depth:
-        for part in value.values() if isinstance(value, Mapping) else value:
-            yield from _leaves(part, depth - 1)
-    elif is_dataclass(value) and hasattr(value, "__dict__"):
-        yield from _leaves(vars(value), depth)
-    elif not (value is None or isinstance(value, int | float)):
-        yield value
 
 
 def _samples_of(leaves: Sequence[Any]) -> list[Reading | str] | None:

@@ -19,7 +19,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from arignote.base import internals, wording
 from arignote.base.internals import fsdp as internals_fsdp
 from arignote.base.rule_names import rule_option
-from arignote.drop_in.checks import same_batches, unused_rule
+from arignote.drop_in.checks import unused_rule
+from arignote.drop_in.checks.inputs import report_inputs
 from arignote.drop_in.checks.same_optimizers import OptimizerCheck
 from arignote.drop_in.fsdp import first_use, hosts, with_qsgd
 from arignote.drop_in.fsdp.loads import loads
@@ -56,7 +57,7 @@ def _before_forward(module: nn.Module, inputs: Any) -> None:
     _complete_loads(model)
     if not torch.is_grad_enabled():
         return
-    same_batches.before_forward(module, inputs)
+    report_inputs(module, inputs)
     for steps in _steps_of([model]):
         unit.state.before_backward(functools.partial(_before_backward, model))
         steps.session.module.training = module.training
