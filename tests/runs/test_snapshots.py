@@ -2,6 +2,8 @@
 
 import json
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -135,3 +137,12 @@ def test_it_says_when_a_limit_applies(cli):
         "called alternately",
     ):
         assert said.count(text) == 1, said
+
+
+def test_a_restartable_run_without_mpi_is_told_that_snapshots_have_no_effect(cli):
+    (cli.folder / "s.py").write_text("import arignote\nfor _ in 'ab': arignote.snapshot('s', n=1)")
+    cli.environment["ARIGNOTE_RESTARTABLE"] = "run"
+    done = subprocess.run(
+        [sys.executable, "s.py"], cwd=cli.folder, env=cli.environment, capture_output=True
+    )
+    assert (done.returncode, done.stderr.count(b"arignote.snapshot has no effect")) == (0, 1)

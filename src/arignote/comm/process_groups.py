@@ -173,11 +173,12 @@ def _expected_size() -> int | None:
 def require_mpi(comm: Communicator, feature: str, instead: str) -> None:
     """Raise a UserError if the workers were started without MPI, which `feature` needs."""
     if comm.uses_gloo:
-        install = "" if find_spec("mpi4py") else f" {INSTALL_MPI}"
         raise UserError(
             f"{feature} requires MPI, but the {comm.size} workers were started without it (for "
             f"example, by torchrun). Start them with `arignote run -n {comm.size} SCRIPT`, or "
-            f"{instead}.{install}"
+            f"{instead}."
+            if find_spec("mpi4py")
+            else f"{feature} requires MPI, but mpi4py is not installed. {INSTALL_MPI}"
         )
 
 

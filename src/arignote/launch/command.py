@@ -39,8 +39,8 @@ from arignote.launch_common.variables import (
 )
 
 NO_MPI = (
-    "no MPI found: this command needs the mpi4py package, and mpirun or mpiexec in this Python "
-    f"environment or on PATH. {INSTALL_MPI} A single worker (-n 1) does not need MPI."
+    "no MPI found: several workers require the mpi4py package, and mpirun or mpiexec in this "
+    f"Python environment or on PATH. {INSTALL_MPI} A single worker does not need MPI."
 )
 _LEAST_SHARED_BYTES = 16 * 2**20
 """The size of Open MPI's shared memory segments."""

@@ -22,7 +22,8 @@ from arignote.base.limits import free_memory_bytes
 from arignote.base.topology import count_cores, describe_topology, has_gpu, nvidia_gpus
 from arignote.launch.network_check import interface_to
 from arignote.launch_common import c_compiler, deepspeed_compilers
-from arignote.launch_common.software import code_hash, version_of
+from arignote.launch_common.mpirun import has_mpi4py
+from arignote.launch_common.software import NOT_INSTALLED, code_hash, version_of
 
 _PACKAGES = ("torch", "numpy", "mpi4py", "numba", "pydantic", "psutil", "safetensors")
 ANSWER_SECONDS = 60.0
@@ -93,7 +94,7 @@ def collect_facts(*, with_torch: bool = False, others: Sequence[str] = ()) -> Ho
             "Python": platform.python_version(),
             "arignote": f"{arignote.__version__} (code {code_hash()})",
             **{name: version_of(name) for name in _PACKAGES},
-            "MPI": run_child([sys.executable, "-c", _MPI]),
+            "MPI": run_child([sys.executable, "-c", _MPI]) if has_mpi4py() else NOT_INSTALLED,
         },
         interfaces=list(addresses),
         addresses=addresses,

@@ -77,7 +77,7 @@ def _refuse_unsuited(rule: RuleSpec) -> None:
         raise UserError(
             f"--rule {rule.name} is asynchronous and requires Arignote's data loader, which an "
             "unmodified script does not use. Use a synchronous rule (bsp, local-sgd or diloco), or "
-            "call arignote.attach in your script."
+            "remove --rule and pass the rule to arignote.attach in your script, which requires MPI."
         )
     if rule.name != "bsp":
         return

@@ -141,13 +141,20 @@ def snapshot(folder: str | Path, **things: Any) -> None:
 
     All ranks must call this after every step, with the same arguments as `save`. If a worker dies
     under `arignote run --restarts N`, the script restarts and `load` finds the latest snapshot.
-    Without `--restarts`, this does nothing. It never writes a file.
+    Without `--restarts`, or if the workers were not started with MPI, this does nothing. It never
+    writes a file.
 
     Raises:
         UserError: a value cannot be saved, a module is missing, or calls alternate between two
             directories.
     """
     copies = copies_of(process())
+    if copies is None and env_vars.RESTARTABLE_VARIABLE in os.environ:
+        warn_once(
+            "arignote.snapshot has no effect, because the workers were not started with MPI. After "
+            "a restart, training continues from the last arignote.save. To use snapshots, add "
+            "--set launch.launcher=mpirun."
+        )
     if copies is None or not copies.is_due(str(folder)):
         return
     begun = time.perf_counter()
