@@ -47,6 +47,11 @@ def has_handed_over() -> bool:
     return bool(_handed_over_to) and not _has_gone_back
 
 
+def is_chosen_by_auto() -> bool:
+    """Return whether the user has selected `auto`, whichever rule is running now."""
+    return is_auto(os.environ.get(RULE_VARIABLE))
+
+
 def has_our_launcher() -> bool:
     """Return whether `arignote run` has started the script."""
     return "ARIGNOTE_STARTED" in os.environ

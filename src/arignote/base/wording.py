@@ -360,13 +360,19 @@ def frozen_weights_differ(
     workers: tuple[str, str],
     steps: tuple[int, int],
     option: str,
+    *,
+    is_error: bool,
 ) -> str:
-    """Return the warning that the workers' frozen weights have diverged under `trickle`."""
+    """Return the message that the workers' frozen weights have diverged under `trickle`."""
+    effect = (
+        "Each worker is therefore training a different model"
+        if is_error
+        else "This is harmless if they hold a moving average of the model. But if the script "
+        "merges adapters into the frozen weights, each worker trains a different model"
+    )
     return (
         f"the frozen weights of {model} differ {_where(names, workers, steps)}, and trickle never "
-        "synchronizes frozen weights. This is harmless if they hold a moving average of the model. "
-        "But if the script merges adapters into the frozen weights, each worker trains a different "
-        f"model, so use {option} instead."
+        f"synchronizes frozen weights. {effect}, so use {option} instead."
     )
 
 

@@ -7,7 +7,8 @@ element's change counts as undone if the update returns it close to its value be
 gradient can do that to some elements, but not to nearly all of them several times in a row.
 Elements that are zero or at a bound are ignored, because pruning and clipping legitimately reset
 them. Samples are evaluated one step later to avoid a GPU synchronization. After the first
-exchanges, only one exchange is checked after each step in `schedule.py`.
+exchanges, only one exchange is checked after each step in `schedule.py`. If `auto` has
+chosen the rule, undone exchanges stop the run, and otherwise they cause a warning.
 
 *By structure.* Some optimizers slowly or occasionally pull the weights toward a stored tensor,
 which looks like a gradient. The first steps therefore search for optimizer tensors that are close
@@ -27,7 +28,9 @@ from numpy.typing import NDArray
 from torch import nn
 from torch.optim import Optimizer
 
+from arignote.base import rule_names
 from arignote.base.accelerator import Reading
+from arignote.base.errors import UserError
 from arignote.replica.probe import Probe, Values, sample, values_of
 from arignote.session import schedule
 from arignote.session.masters import MasterWeights
@@ -42,7 +45,7 @@ _FIRST_EXCHANGES = 12
 _IDLE_STEPS = 2048
 """Stop checking if the rule changes nothing for this many steps, as with identical data."""
 _REPEATS = 3
-"""The number of consecutive exchanges that must be undone before a warning."""
+"""The number of consecutive exchanges that must be undone before they are reported."""
 _GONE_SHARE = 0.8
 """An exchange counts as undone if this fraction of its squared change is reverted."""
 _SIGHTINGS = 2
@@ -50,10 +53,7 @@ _SIGHTINGS = 2
 _NEAR = 0.5
 """A tensor is close if its RMS distance is below this fraction of the weights' std."""
 
-_ADVICE = (
-    "each worker trains independently or discards the other workers' updates. Use the rule bsp "
-    "instead."
-)
+_EFFECT = "each worker trains independently or discards the other workers' updates"
 
 
 @dataclass
@@ -99,6 +99,9 @@ class OverwriteCheck:
         """Return a warning, once, if the other workers' updates keep being overwritten.
 
         Call this after the optimizer update and before the rule runs.
+
+        Raises:
+            UserError: the updates are certainly overwritten, and `auto` has chosen the rule.
         """
         if self._is_done:
             return ""
@@ -106,7 +109,11 @@ class OverwriteCheck:
         is_resting = schedule.FIRST_STEPS < self._steps < self._next_look
         if is_resting and not (self._open or self._complete):
             return ""
-        warning = self._by_behavior(optimizers) or self._by_structure(optimizers)
+        warning = self._by_behavior(optimizers)
+        if warning and rule_names.is_chosen_by_auto():
+            self._is_done = True
+            raise UserError(warning)
+        warning = warning or self._by_structure(optimizers)
         self._complete = self._open
         self._open = None
         if warning or self._steps > self._next_look + _IDLE_STEPS:
@@ -159,7 +166,7 @@ class OverwriteCheck:
                 return (
                     f"the update from the other workers to {name} was undone by the next step "
                     f"{_REPEATS} times in a row. The optimizer or the script is overwriting the "
-                    f"weights, which means that {_ADVICE}"
+                    f"weights, which means that {_EFFECT}. {_advice()}"
                 )
         self._plan(exchange.step)
         return ""
@@ -188,7 +195,7 @@ class OverwriteCheck:
                     return (
                         f"the optimizer {type(optimizer).__name__} appears to keep a copy of the "
                         f"weights in {place}, which Arignote does not synchronize. If the "
-                        f"optimizer overwrites the weights from that copy, {_ADVICE}"
+                        f"optimizer overwrites the weights from that copy, {_EFFECT}. {_advice()}"
                     )
         return ""
 
@@ -208,6 +215,12 @@ class OverwriteCheck:
             if owner is not None and id(owner) in known and owner.numel() == tensor.numel():
                 kept = sample(tensor, _FEW_ELEMENTS).to(owner.dtype)
                 yield place, Reading(kept), Reading(sample(owner, _FEW_ELEMENTS))
+
+
+def _advice() -> str:
+    if rule_names.is_chosen_by_auto():
+        return f"Use {rule_names.rule_option('qsgd')} instead, which keeps the weights identical."
+    return "Use the rule bsp instead."
 
 
 def _is_pinned(values: Values, lengths: Sequence[int]) -> NDArray[np.bool_]:

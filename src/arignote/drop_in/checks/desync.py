@@ -5,7 +5,7 @@ learning rates together, and stop together. If their weights differ, one worker 
 alone:
 
 - A **skipped step** does no harm: see `rules/slots.py` for `trickle`, and otherwise `skips.py`.
-- **Learning rates** that differ are reported.
+- **Learning rates** that differ are reported, unless a scheduler only lags by skipped steps.
 - A worker that waits for a peer that has **left its training loop** stops with an error.
 - A worker that starts a **collective checkpoint save** while the others train stops with an error.
 
@@ -19,9 +19,10 @@ import itertools
 import math
 import threading
 import time
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from arignote.base import failure, internals, wording
 from arignote.base.errors import LostWorkerError, UserError, sentences
@@ -54,6 +55,13 @@ _SAVE_ADVICE = (
 )
 
 
+class _Update(NamedTuple):
+    """A worker's step, and how many steps that worker has made without skipping them."""
+
+    step: StepEntry
+    made: int
+
+
 class Progress:
     """Tracks how far each worker's script has run, and detects workers that are out of sync.
 
@@ -77,8 +85,10 @@ class Progress:
         """The backward passes that ran under `qsgd` before this object began to count them."""
         self.slots: list[Slots] = []
         self.skips = Skips(self.journal)
-        self._steps: OrderedDict[tuple[int, Position], dict[int, StepEntry]] = OrderedDict()
+        self._steps: OrderedDict[tuple[int, Position], dict[int, _Update]] = OrderedDict()
         """Maps (module, position) to each worker's first step there, to compare learning rates."""
+        self._updates: Counter[tuple[int, int]] = Counter()
+        """Maps (module, rank) to the number of steps that the worker has not skipped."""
         self._only_waits_for_ends = False
         self._last_save = ("", 0)
         """The call site of the last save, and the number of backward passes before it."""
@@ -206,12 +216,14 @@ class Progress:
         self.skips.on_step(rank, step)
         if self.comm.rank > 0:
             return
+        self._updates[step.module, rank] += not math.isnan(step.learning_rate)
         steps = self._steps.setdefault((step.module, step.position), {})
-        steps.setdefault(rank, step)
+        steps.setdefault(rank, _Update(step, self._updates[step.module, rank]))
         if 0 in steps:
             for other in steps if rank == 0 else [rank]:
-                if steps[other].learning_rate != steps[0].learning_rate:
-                    self._compare_rates(steps[0], other, steps[other].learning_rate)
+                # A scheduler that is stepped with the optimizer lags after a skipped step.
+                if steps[other].made == steps[0].made:
+                    self._compare_rates(steps[0].step, other, steps[other].step.learning_rate)
         if len(self._steps) > _KEPT_STEPS:
             self._steps.popitem(last=False)
 
@@ -223,8 +235,8 @@ class Progress:
                 "rates",
                 f"the learning rate at {step_name(step.number)} is {own:g} on worker 0 but "
                 f"{theirs:g} on worker {other} (averaged over parameter groups). All workers must "
-                "use the same learning rate. Step the scheduler even when a worker skips an "
-                "optimizer step, and all-reduce the loss before passing it to ReduceLROnPlateau.",
+                "use the same learning rate. If a scheduler such as ReduceLROnPlateau reacts to a "
+                "loss that differs between the workers, all-reduce that loss first.",
                 logger.warning,
             )
 

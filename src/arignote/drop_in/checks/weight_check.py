@@ -1,8 +1,11 @@
-"""Compare samples of the workers' weights, and warn if frozen weights diverge under `trickle`.
+"""Compare samples of the workers' weights, and report frozen weights that diverge under `trickle`.
 
 In synchronizing backward passes 1, 2, 4 and so on, each worker sends a sample of its frozen weights
 to the first worker. The check never blocks on another worker or on a GPU. `ddp/drift.py` and
 `zero/drift.py` compare trained weights.
+
+If `auto` has chosen the rule, a divergence stops the run, unless the frozen weights may hold a
+moving average (`frozen_changes.py`). Otherwise, it causes a warning.
 """
 
 from __future__ import annotations
@@ -19,13 +22,14 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
-from arignote.base import accelerator, env_vars, internals, wording
+from arignote.base import accelerator, env_vars, internals, rule_names, wording
 from arignote.base.accelerator import Reading
-from arignote.base.rule_names import rule_option
+from arignote.base.errors import UserError
 from arignote.base.step_numbers import step_number
 from arignote.comm.base import Communicator
 from arignote.comm.notes import Notes, Topic
 from arignote.comm.waiting import say
+from arignote.drop_in.checks.frozen_changes import FrozenChanges
 from arignote.replica.base import real
 from arignote.replica.probe import can_sample, sample
 from arignote.session.process import process
@@ -157,6 +161,7 @@ class FrozenCheck:
         self._taken: deque[_Taken] = deque()
         self._layout: Layout | None = None
         self._always_apart: set[str] = set()
+        self._changes: FrozenChanges[str] | None = None
         self._equal_at = 0
         """The last step that started with equal weights."""
         self._is_over = False
@@ -193,6 +198,8 @@ class FrozenCheck:
         each = min(max(_ELEMENTS // len(parameters), _OF_EACH[0]), _OF_EACH[1])
         layout, values = sample_of(parameters, each, device)
         self._device = device
+        if self._changes is None and rule_names.is_chosen_by_auto():
+            self._changes = FrozenChanges(parameters)
         self._taken.append(_Taken(self._passes, layout, Reading(values)))
 
     def _compare(self) -> None:
@@ -225,11 +232,11 @@ class FrozenCheck:
             if is_first:
                 self._always_apart.update(found)
             if names := [name for name in found if name not in self._always_apart]:
-                self._warn(names, rank, taken)
+                self._report(names, rank, taken)
                 return
         self._equal_at = taken.passes
 
-    def _warn(self, names: list[str], rank: int, taken: _Taken) -> None:
+    def _report(self, names: list[str], rank: int, taken: _Taken) -> None:
         peers = self._mail.workers.peers
         first, other = (
             f"worker {worker} on {env_vars.host_of(worker, peers[worker].host)}"
@@ -237,5 +244,19 @@ class FrozenCheck:
         )
         steps = step_number(self._equal_at), step_number(taken.passes - 1)
         facts = self._title, names, (first, other), steps
-        say(wording.frozen_weights_differ(*facts, rule_option("qsgd")))
+        is_error = self._is_certain(names)
+        option = rule_names.rule_option("qsgd")
+        message = wording.frozen_weights_differ(*facts, option, is_error=is_error)
         self._close()
+        if is_error:
+            raise UserError(message)
+        say(message)
+
+    def _is_certain(self, names: list[str]) -> bool:
+        """Return whether `auto` has switched, and the tensors `names` hold no moving average."""
+        module = self._module()
+        if self._changes is None or module is None:
+            return False
+        parameters = dict(module.named_parameters())
+        trained = (one for name, one in parameters.items() if name not in self._names)
+        return not self._changes.may_be_average(names, parameters, trained)

@@ -8,8 +8,8 @@ Before steps 1, 2, 4 and so on, the workers all-reduce the minimum and maximum o
 weights. They read the result one step later, to avoid a GPU synchronization.
 
 Under `trickle`, the trained weights differ by design, so the rule's common weights are compared,
-and a difference stops the run. Frozen ZeRO-3 partitions may hold a moving average there, so they
-only cause a warning.
+and a difference stops the run. Frozen ZeRO-3 partitions that differ only cause a warning if they
+may hold a moving average, or if the user has selected `trickle` explicitly.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from arignote.base import wording
+from arignote.base import rule_names, wording
 from arignote.base.accelerator import Reading
 from arignote.base.internals import deepspeed, deepspeed_masters
 from arignote.base.rule_names import rule_option
 from arignote.comm.waiting import say
+from arignote.drop_in.checks.frozen_changes import FrozenChanges
 from arignote.drop_in.checks.optimizer_settings import (
     STEP_COUNT,
     Group,
@@ -68,6 +69,7 @@ class Drift:
         self._first: tuple[Layout, Values] | None = None
         self._equal_after = 0
         """The last step after which the weights were found to be equal."""
+        self._changes: FrozenChanges[str] | None = None
         self._has_warned = False
         self._has_broadcast = False
 
@@ -104,6 +106,8 @@ class Drift:
             if can_sample(part := deepspeed.stored_part(weight)) and part.is_floating_point()
         }
         if trickling is not None:
+            if self._changes is None and rule_names.is_chosen_by_auto():
+                self._changes = FrozenChanges(_parts_of(module, are_trained=False))
             (common,) = trickling.rule.common_state()
             parts[_COMMON] = sample(common, _COMMON_ELEMENTS)
             # The all-reduce below would wait forever for a host that does not begin this step.
@@ -134,7 +138,7 @@ class Drift:
         elif _COMMON not in layout.names:
             self._resynchronize(engine, names)
         elif _COMMON not in names:
-            self._warn_about_frozen(engine.module, names)
+            self._report_frozen(engine.module, names)
         else:
             stop(
                 f"the weights differ between hosts before step {self._steps} (in {_COMMON}). Make "
@@ -162,13 +166,30 @@ class Drift:
         self._next = self._steps + _AFTER_BROADCAST
         self._interval = _AFTER_BROADCAST
 
-    def _warn_about_frozen(self, module: nn.Module, names: list[str]) -> None:
-        if not self._has_warned and dist.get_rank() == 0:
-            title = f"DeepSpeed({type(module).__name__})"
-            steps = self._equal_after, self._steps - 1
-            workers = "the first host", "another host"
-            say(wording.frozen_weights_differ(title, names, workers, steps, equal_weights_rule()))
+    def _report_frozen(self, module: nn.Module, names: list[str]) -> None:
+        if self._has_warned:
+            return
         self._has_warned = True
+        frozen, trained = (_parts_of(module, are_trained=one) for one in (False, True))
+        changes = self._changes
+        is_error = bool(changes and not changes.may_be_average(names, frozen, trained.values()))
+        title = f"DeepSpeed({type(module).__name__})"
+        facts = names, ("the first host", "another host"), (self._equal_after, self._steps - 1)
+        option = equal_weights_rule()
+        message = wording.frozen_weights_differ(title, *facts, option, is_error=is_error)
+        if is_error:
+            stop(message)
+        if dist.get_rank() == 0:
+            say(message)
+
+
+def _parts_of(module: nn.Module, *, are_trained: bool) -> dict[str, torch.Tensor]:
+    """Return this worker's ZeRO-3 partitions of the trained or of the frozen parameters."""
+    return {
+        name: deepspeed.stored_part(weight)
+        for name, weight in module.named_parameters()
+        if weight.requires_grad == are_trained and deepspeed.group_of(weight) is not None
+    }
 
 
 def _groups_of(engine: Any) -> list[Group]:
