@@ -34,6 +34,8 @@ STEPS_BEFORE = {
     "Adapters": 4,
     "HarmlessHooks": 4,
     "FreedBuckets": 4,
+    "OftenEvaluates": 4,
+    "LaggingSchedule": 4,
 }
 """The habits that are handed over, with the steps that their wrapper has made by then."""
 REASONS = {
@@ -57,6 +59,10 @@ REASONS = {
     "TwoWrappers": "a second model",
     "SecondWrapperWaits": "trains several DDP models",
     "FrozenForNow": "freezes, unfreezes",
+    "FrozenGram": "modifies frozen weights",
+    "AlwaysEvaluates": r"calls eval\(\) after every step.*=auto:allow=trickle",
+    "OpposedHosts": "gradients oppose each other.* shuffle the dataset",
+    "OpposedHostsAccumulate": "gradients oppose each other",
     "UnlikeRates": "learning rates differ",
 }
 
@@ -123,7 +129,7 @@ def check_kept(ended):
 
 
 def test_it_hands_over_only_a_plain_script_on_a_slow_link(cli):
-    ended = run_jobs(cli, "ab", ["Plain", "FastLink", "OwnerUpdates", "ByHand"])
+    ended = run_jobs(cli, "ab", ["Plain", "FastLink", "OwnerUpdates", "ByHand", "OpposedHosts"])
     check_handed_over({"Plain": ended.pop("Plain")})
     check_kept(ended)
     assert all(one.results[0] == one.results[1] for one in ended.values())
@@ -193,9 +199,10 @@ def test_a_compiled_wrapper_and_a_compiled_step(cli):
 
 
 @pytest.mark.slow
-def test_the_option_for_deepspeed_changes_nothing_for_ddp(cli):
-    ended = run_jobs(cli, "ab", ["Plain", "ByHand"], ARIGNOTE_RULE="auto:allow=trickle")
-    check_handed_over({"Plain": ended.pop("Plain")})
+def test_the_option_allows_only_frequent_evaluations_under_ddp(cli):
+    habits = ["AlwaysEvaluates", "ByHand", "OpposedHosts"]
+    ended = run_jobs(cli, "ab", habits, ARIGNOTE_RULE="auto:allow=trickle")
+    check_handed_over({"AlwaysEvaluates": ended.pop("AlwaysEvaluates")})
     check_kept(ended)
 
 
@@ -209,6 +216,24 @@ def test_workers_that_disagree_after_the_switch_get_an_error_with_both_remedies(
             "all-reduce the value first, or use ARIGNOTE_RULE=qsgd.* same number of batches",
             one.said,
         ), f"{name}: {one}"
+
+
+@pytest.mark.slow
+def test_hosts_with_several_workers_stay_if_their_data_differ(cli):
+    for name, one in run_jobs(cli, "aabb", ["OpposedHosts", "OpposedShards"]).items():
+        assert one.has_learned and one.results[0] == one.results[-1], f"{name}: {one}"
+        assert re.search(KEEPS.format(REASONS["OpposedHosts"]), one.said), f"{name}: {one}"
+
+
+@pytest.mark.slow
+def test_models_that_diverge_after_the_switch_stop_the_run(cli):
+    words = {
+        "MergedAdapters": "frozen weights .* .in 0.base, .* training a different model",
+        "LateOverwrites": "was undone by the next step",
+    }
+    for name, one in run_jobs(cli, "ab", list(words)).items():
+        assert 2 in one.codes and "Traceback" not in one.said, f"{name}: {one}"
+        assert re.search(f"error: .*{words[name]}.*ARIGNOTE_RULE=qsgd instead", one.said), one
 
 
 @pytest.mark.slow
@@ -226,8 +251,8 @@ def test_a_habit_that_begins_later_gets_a_message_that_names_qsgd(cli):
     [
         ("aa", "Plain", "auto has no effect .* on the same host. .* plain DDP.\n$"),
         ("ab", "OwnHook", "auto has no effect .* communication hook. .* plain DDP.\n$"),
-        ("ab", "OwnCheckpoints", "weights .* differ .* since the start.* .including checkpoints"),
-        ("ab", "MergedAdapters", "frozen weights .* .in 0.base, .* ARIGNOTE_RULE=qsgd instead.\n"),
+        ("ab", "OwnCheckpoints", "weights .* have diverged between the workers .in 0.bias"),
+        ("ab", "FrozenAverage", "frozen weights .* .in kept, .* harmless if .*=qsgd instead.\n"),
     ],
 )
 def test_what_else_a_line_says(cli, hosts, habit, words):

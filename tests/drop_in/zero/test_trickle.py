@@ -122,10 +122,24 @@ def test_auto_stays_on_qsgd_if_a_zero_3_script_keeps_a_moving_average(cli, hosts
 
 
 @slow
+def test_auto_stays_on_qsgd_if_the_hosts_have_different_data(cli):
+    _, said = run_cases(cli, "aabb", ALLOWED, stages("stays_with_sorted_data", "23"))
+    assert said.count("because the hosts' gradients oppose each other") == 2, said
+
+
+@slow
+def test_other_frozen_weights_that_diverge_after_the_switch_stop_the_run(cli):
+    _, said = run_cases(cli, "ab", ALLOWED, ["changes_frozen_layer"], code=1)
+    assert re.search(r"error: the frozen weights .*\(in 0.bias, .* different model.*=qsgd", said)
+
+
+@slow
 def test_a_moving_average_that_starts_after_the_switch_gets_one_warning(cli):
     cases = [f"averages,how={how},after=10" for how in ("partition", "gathered")]
     _, said = run_cases(cli, "ab", ALLOWED, cases)
-    frozen = r"frozen weights of DeepSpeed\(Sequential\) differ .* \(in 0.bias, since some point "
+    frozen = (
+        r"frozen weights of DeepSpeed\(Sequential\) differ .* \(in 2.average, since some point "
+    )
     assert len(re.findall(frozen + r"between steps 7 and 15\).*=qsgd", said)) == 1, said
     assert len(re.findall("keeps modifying parameters inside Gathered.*=qsgd", said)) == 1, said
 

@@ -60,10 +60,33 @@ def test_the_state_stays_on_a_gpu_that_has_the_documented_room(
     assert choose(billion(dtype), kinds, hosts, frees_buckets=frees_buckets) == ("host", "")
 
 
-def test_without_room_on_the_host_only_deepspeed_insists_on_the_margin(free):
-    free.peak, free.now, free.host = 7 * GB, 15 * GB, 3 * GB
+def test_varying_shapes_need_twice_the_transient_memory(free):
+    free.peak = (7 + 2 * 8) * GB
+    free.now = free.peak + 8 * GB
+    assert choose(billion(), shapes_vary=True) == ("gpu", "")
+    free.peak -= 1
+    assert choose(billion(), shapes_vary=True) == ("host", "")
     assert choose(billion()) == ("gpu", "")
-    assert "MB of extra host memory" in choose(billion(), needs_margin=True).obstacle
+
+
+def test_small_state_keeps_the_small_margin_with_varying_shapes(free):
+    free.peak, free.now = 60 * GB + 1, 160 * GB
+    assert choose(billion(), shapes_vary=True) == ("gpu", "")
+    free.peak -= 2
+    assert choose(billion(), shapes_vary=True) == ("host", "")
+
+
+def test_auto_keeps_the_margin_even_if_the_host_has_no_room(free):
+    free.peak, free.now, free.host = 7 * GB, 15 * GB, 3 * GB
+    assert "MB of extra host memory" in choose(billion()).obstacle
+
+
+def test_a_copy_of_the_weights_needs_the_margin_even_with_the_state_on_the_host(free):
+    free.peak, free.now = 5 * GB, 13 * GB
+    assert choose(billion(), [RMSprop]) == ("host", "")
+    assert "19,000 MB of extra memory on GPU 0" in (
+        choose(billion(), [RMSprop], shapes_vary=True).obstacle
+    )
 
 
 def test_the_messages_and_the_windows_still_need_the_gpu(free):

@@ -230,6 +230,87 @@ class MergedAdapters(Plain):
             layer.up.data.zero_()
 
 
+class FrozenAverage(Plain):
+    """Keeps a moving average of the weight in a frozen parameter of the model."""
+
+    def build(self):
+        net = super().build()
+        net.kept = nn.Parameter(net[0].weight.detach().clone(), requires_grad=False)
+        return net
+
+    def step(self, step):
+        super().step(step)
+        self.net.kept.lerp_(self.net[0].weight.detach(), 0.1)
+
+
+class FrozenGram(FrozenAverage):
+    def step(self, step):
+        Plain.step(self, step)
+        self.net.kept.copy_(self.net[0].weight.detach().flip(1).square())
+
+
+class LateOverwrites(Plain):
+    """Starts to apply its updates to a private copy of the weights after the switch."""
+
+    def make_optimizer(self):
+        return torch.optim.SGD(self.net.parameters(), 0.05)
+
+    def step(self, step):
+        weight = self.net[0].weight
+        if step <= LATER:
+            self.own = weight.detach().clone()
+        super().step(step)
+        if step >= LATER:
+            weight.data.copy_(self.own.add_(weight.grad, alpha=-0.05))
+
+
+class OpposedHosts(Plain):
+    """The hosts' targets have opposite offsets, as if the data were sorted by their target."""
+
+    def loss(self):
+        inputs = torch.randn(64, FEATURES)
+        offset = 10 if 2 * self.rank < self.size else -10
+        errors = self.model(inputs) - inputs @ self.truth - offset
+        return errors.square().mean() / self.batches / 8
+
+    def make_optimizer(self):
+        return torch.optim.SGD(self.net.parameters(), 0.8)
+
+
+class OpposedHostsAccumulate(OpposedHosts):
+    batches = 4
+
+
+class OpposedShards(OpposedHosts):
+    def wrap(self):
+        from torch.distributed.fsdp import fully_shard
+
+        return fully_shard(self.net)
+
+    def run(self):
+        self.train()
+        self.net.unshard()
+        self.train = lambda: None
+        return super().run()
+
+
+class AlwaysEvaluates(Plain):
+    def step(self, step):
+        self.net.train()
+        super().step(step)
+        self.evaluate(step)
+
+    def evaluate(self, step):
+        self.net.eval()
+
+
+class OftenEvaluates(AlwaysEvaluates):
+    def evaluate(self, step):
+        copy.deepcopy(self.net).eval()
+        if step in (0, 2):
+            self.net.eval()
+
+
 class StaticGraph(Plain):
     options = {"static_graph": True}  # noqa: RUF012
 
@@ -601,6 +682,16 @@ class LateRates(Plain):
         if step == LATER:
             self.optimizer.param_groups[0]["lr"] /= 1 + self.rank
         super().step(step)
+
+
+class LaggingSchedule(Plain):
+    def train(self):
+        schedule = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.98)
+        for step in range(STEPS):
+            self.backward()
+            if (step, self.rank) != (LATER, 1):
+                self.optimizer.step()
+                schedule.step()
 
 
 class SavesAlone(Plain):

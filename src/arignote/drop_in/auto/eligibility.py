@@ -90,6 +90,8 @@ class Watch:
         """A sample of the weights, taken at the end of the last update."""
         self._bytes = [0]
         """The bytes that the script's own collectives have carried in each step."""
+        self._evaluated: set[int] = set()
+        """The steps, counted from 1, after which the script has called `eval()` on the model."""
 
     @property
     def has_seen_enough(self) -> bool:
@@ -100,6 +102,15 @@ class Watch:
     def is_step_complete(self) -> bool:
         """Whether all expected optimizer steps have run since the last backward pass."""
         return self._calls == self._most_calls
+
+    @property
+    def has_evaluated_after_each_step(self) -> bool:
+        """Whether the script has called `eval()` on the model after each completed step."""
+        return self._evaluated.issuperset(range(1, self.steps + 1))
+
+    def on_eval(self) -> None:
+        """Record that the script has called `eval()` on the model."""
+        self._evaluated.add(self.steps + bool(self._calls))
 
     def on_pass(self) -> None:
         """Record a backward pass that synchronizes gradients, which ends the previous step."""

@@ -54,6 +54,7 @@ class Hook:
 
         gradients = bucket.buffer().detach()
         self._driver.report.note(gradients)
+        self._driver.data_check.add(gradients)
         future: Future[Tensor] = Future()
         self._pending.append((future, gradients))
         with self._timer.waiting():

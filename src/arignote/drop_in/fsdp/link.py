@@ -56,6 +56,7 @@ class ShardExchange:
         """
         self.has_sent = True
         self.report.note(gradients.expand(hosts.grid().host.size, -1))
+        self.driver.data_check.add(gradients)
         share = 1 / self._route.hosts
         with self.timer.waiting():
             if later is None:

@@ -23,9 +23,9 @@ class AutoOptions(Options):
     """The options of `auto`. To set other options, select `qsgd` or `trickle` directly."""
 
     allow: Literal["trickle"] | None = None
-    """With `allow=trickle`, `auto` may also switch a DeepSpeed script that does not use the Hugging
-    Face Trainer. The script must not rely on identical weights on all workers. The option has no
-    effect on DDP and FSDP scripts."""
+    """With `allow=trickle`, `auto` may also switch a script that does not use the Hugging Face
+    Trainer and either uses DeepSpeed or calls `eval()` after every step. The script must not rely
+    on identical weights on all workers."""
 
 
 def auto_options(rule: str) -> AutoOptions:

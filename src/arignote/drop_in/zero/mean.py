@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Sequence
 from functools import cache, partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
@@ -174,6 +175,8 @@ class Mean:
             driver.choose()
             if driver.trial is None:
                 self._candidate = None
+            for gradients in chain.from_iterable(groups):
+                driver.data_check.add(gradients)
             dtype = pieces.common_dtype(groups, least)
             with driver.timer.waiting():
                 norms = self._averager.average_(

@@ -342,9 +342,27 @@ def stays(habit="", stage=2, **options):
 def with_frozen_layer():
     torch.manual_seed(0)
     (net := network())[0].requires_grad_(False)
+    net[2].average = torch.nn.Parameter(net[2].bias.detach().clone(), requires_grad=False)
     config = loops.config_for(3) | {"gradient_accumulation_steps": 1}
     built.add(engine := loops.engine_for(net, config, adam=True))
     return engine
+
+
+def changes_frozen_layer():
+    engine = train(with_frozen_layer(), 10)
+    engine.module[0].bias.ds_tensor.add_(engine.module[2].bias.ds_tensor[0] * dist.get_rank())
+    train(engine, 30)
+    return {}
+
+
+def stays_with_sorted_data(stage):
+    engine = build(stage)
+    for _ in range(30):
+        target = 3 if own_half() else -3
+        engine.backward((engine(torch.randn(8, 11)) - target).square().mean())
+        engine.step()
+    assert count_models(engine) == 1
+    return {}
 
 
 def averages(how, place="model", after=0):
@@ -352,7 +370,9 @@ def averages(how, place="model", after=0):
     engine = holder = with_frozen_layer()
     if place == "engine":
         holder = deepspeed.initialize(model=network(), config=loops.config_for(3))[0]
-    average, weight = holder.module[0].bias, engine.module[2].bias
+    weight = engine.module[2].bias
+    # Unlike the frozen layer's bias, `average` has the shape of the trained bias.
+    average = holder.module[2].average if place == "model" else holder.module[0].bias
     for step in range(40):
         train(engine, 1)
         if step < after:

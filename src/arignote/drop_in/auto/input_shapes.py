@@ -1,0 +1,67 @@
+"""Find out whether the shapes of a model's inputs vary between its first training steps.
+
+If they vary, as with padded text, a later batch will probably need more GPU memory than the first
+batches did, so `auto` keeps a larger margin (`rules/trickle/placement.py`).
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import nn
+
+from arignote.base import internals
+from arignote.drop_in.checks import inputs
+
+_MOST_PASSES = 1024
+"""The recording ends by itself, because a script may drop a model before `auto` has decided."""
+
+
+class InputShapes:
+    """Compares the input shapes of each module's forward passes, until `close` is called."""
+
+    def __init__(self) -> None:
+        self._first: dict[int, list[object]] = {}
+        """The shapes in the first forward pass of each module, keyed by the module's id."""
+        self._passes = 0
+        self._have_varied = False
+        self._holders: list[Any] = []
+
+    @property
+    def may_vary(self) -> bool:
+        """Whether the shapes have varied, or could not be compared."""
+        return self._have_varied or self._passes == len(self._first)
+
+    def watch_wrappers(self) -> None:
+        """Record the forward passes of DDP and FSDP models."""
+        self._holders.append(inputs.listen(self._note))
+
+    def watch(self, engine: nn.Module) -> None:
+        """Record the forward passes of a DeepSpeed engine."""
+
+        @internals.not_compiled
+        def note(module: nn.Module, *given: Any) -> None:
+            if torch.is_grad_enabled():
+                self._note(module, given)
+
+        self._holders.append(engine.register_forward_pre_hook(note, with_kwargs=True))
+
+    def close(self) -> None:
+        """Stop recording."""
+        while self._holders:
+            self._holders.pop().remove()
+
+    def _note(self, module: nn.Module, given: Any) -> None:
+        shapes = list(map(_shape_of, inputs.leaves(given)))
+        self._passes += 1
+        self._have_varied = shapes != self._first.setdefault(id(module), shapes)
+        if self._have_varied or self._passes == _MOST_PASSES:
+            self.close()
+
+
+def _shape_of(leaf: Any) -> object:
+    if isinstance(leaf, str):
+        return len(leaf)  # The model may tokenize it.
+    # An object without a shape, such as a batch of graphs, never compares equal.
+    return getattr(leaf, "shape", object())
