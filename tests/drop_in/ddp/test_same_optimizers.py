@@ -37,7 +37,7 @@ def test_ddp_with_equal_weights(cli, rule):
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", ["bsp", "trickle"])
 def test_ddp_with_a_session(cli, rule):
-    said_by_case(cli, "ab", rule, [*GO_ON, "scaler_skips_first_step", *STOP])
+    said_by_case(cli, "ab", rule, [*GO_ON, *STOP, "scaler_skips_first_step"])
 
 
 @pytest.mark.slow

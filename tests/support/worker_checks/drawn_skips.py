@@ -20,6 +20,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from arignote.base.checksums import checksum_of
+from arignote.drop_in.checks import same_optimizers
 from arignote.rules.trickle.amount import Amount
 from arignote.rules.trickle.choice import AmountTuner
 from arignote.rules.trickle.state import State
@@ -48,6 +49,7 @@ SKIPS = {
 dist.init_process_group("gloo", timeout=timedelta(seconds=280))
 rank, size = dist.get_rank(), dist.get_world_size()
 rounds = []
+same_optimizers._WAIT_SECONDS = 0.1  # In many of these loops, a worker skips the first step.
 
 
 def noting_send(state, rule, *arguments, send=State.send, **options):

@@ -59,10 +59,13 @@ class _Mail:
         """The number of checks so far, for each group of workers."""
         self.arrived: dict[str, dict[int, tuple[int, list[Group]]]] = defaultdict(dict)
         """Maps each comparison to each rank's number of backward passes and parameter groups."""
+        self.absent: set[int] = set()
+        """The workers that have missed a comparison, and have sent nothing since."""
 
     def keep(self, rank: int, value: Any) -> None:
         """Store a message from another worker."""
         key, passes, groups = value
+        self.absent.discard(rank)
         self.arrived[key][rank] = passes, [Group(*group) for group in groups]
 
 
@@ -99,8 +102,6 @@ class OptimizerCheck:
         self._has_local_steps = has_local_steps
         self._mail = mail = _mail()
         self._others = [rank for rank in ranks if rank != mail.workers.rank]
-        self._awaited = set(self._others)
-        """The other workers, except for any that have missed a comparison."""
         mail.counts[str(list(ranks))] += 1
         self._key = f"{list(ranks)} {mail.counts[str(list(ranks))]}"
         self.comparisons = 0
@@ -122,10 +123,11 @@ class OptimizerCheck:
         while True:
             for rank, note in self._mail.notes.arrived(_WHAT):
                 self._mail.keep(rank, note.value)
-            if self._awaited <= arrived.keys() or time.monotonic() > deadline:
+            missing = set(self._others) - arrived.keys()
+            if missing <= self._mail.absent or time.monotonic() > deadline:
                 break
             time.sleep(_NAP_SECONDS)
-        self._awaited &= arrived.keys()
+        self._mail.absent |= missing
         by_rank = {
             rank: theirs if passes == self._passes() else list(map(_unscheduled, theirs))
             for rank, (passes, theirs) in arrived.items()

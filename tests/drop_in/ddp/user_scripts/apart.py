@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
 from arignote.comm import diagnosis
+from arignote.drop_in.checks import same_optimizers
 from arignote.drop_in.tracking import collectives
 from arignote.rules import bulk
 
@@ -31,6 +32,7 @@ if "host_vanishes" in sys.argv:
 dist.init_process_group("gloo", timeout=timedelta(seconds=TIMEOUT_SECONDS))
 rank, size = dist.get_rank(), dist.get_world_size()
 gc.freeze()  # Each new wrapper collects the garbage, which is slow with all of torch in it.
+same_optimizers._WAIT_SECONDS = 0.1  # In many of these loops, a worker skips the first step.
 LOCAL_SGD = "local-sgd:period=4"
 TRICKLE = "trickle:one_in=3,delay=2"
 

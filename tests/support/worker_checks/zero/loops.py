@@ -265,7 +265,7 @@ def drifts(stage, after=0):
 
 def rounds_randomly(stage, **options):
     """Disturb one update on the second host, and return weights that must be equal again."""
-    engine = engine_for(network(), config_for(stage, **options))
+    engine = engine_for(network(), config_for(stage, **options), adam=True)
 
     def disturb(optimizer, *_):
         for group in optimizer.param_groups:
@@ -276,8 +276,7 @@ def rounds_randomly(stage, **options):
     with engine.basic_optimizer.register_step_post_hook(disturb):
         run_steps(engine, 3)
     run_steps(engine, 8)
-    with deepspeed.zero.GatheredParameters(list(engine.parameters())):
-        return {"weights": torch.cat([one.detach().flatten() for one in engine.parameters()]).cpu()}
+    return {"weights": weights_of(engine.module)}
 
 
 def lacks_memory():
