@@ -42,17 +42,16 @@ def test_data_and_a_model_come_along_and_the_last_advice_works(lab):
     lab(
         f"""mkdir ../first ../last
         unset HF_HOME HF_HUB_CACHE
-        note first {RUN} train.py "../data sets" $HOME/first more
+        note stale {RUN} train.py "../data sets" $HOME/first more
         cp -a /tmp/labels/y $TOP/tmp1/labels
+        note first {RUN} train.py "../data sets" $HOME/first more
         note last {RUN} {remedy} train.py "../data sets" $HOME/last more""",
         SCRIPT,
     )
-    first, last = lab.log("first", code=1), lab.log("last")
-    assert re.search(
-        "b will use its own version of .*/labels, which differs .*y is missing on that host", first
-    )
-    assert re.search("copied .* the model example/gated.* to b", first), first
-    assert f"which exists on the local host. Add {remedy} to upload it.\n" in first
+    stale, first, last = lab.log("stale", code=2), lab.log("first", code=2), lab.log("last")
+    assert "b has a different version of /tmp/labels (y is missing on that host)" in stale
+    assert re.search("copied .* the model example/gated.* to b", stale + first), first
+    assert f"Add {remedy} " in first
     assert re.findall("arignote: copied (.*) to b", last) == ["~/unnamed files"], last
     assert "differ" not in last
     seen = (here / "last/1").read_text()

@@ -48,6 +48,26 @@ assert pickle.loads(pickle.dumps(torchaudio.load))(path) == b"sound"
     site.run(script, arguments=[str(disk)])
 
 
+def test_a_native_reader_prefers_the_copy_to_the_hosts_outdated_file(site, homes):
+    reader = "class VideoCapture:\n    def __init__(self, filename): self.text = read(filename)"
+    put(site.project, {"cv2.py": NATIVE_READ + reader, "h5py.py": NATIVE_READ + LIBRARIES["h5py"]})
+    homes("shared", "data/a"), homes("b", "data/a")
+    script = """
+import cv2, h5py
+path = Path.home() / "data/a"
+assert h5py.File(path).text == cv2.VideoCapture(path).text == b"shared"
+assert isinstance(cv2.VideoCapture(path), cv2.VideoCapture)
+"""
+    site.run(script, "--copy=~/data")
+
+
+def test_any_native_code_finds_a_copied_argument_at_its_original_path(site, homes):
+    homes("shared", "data/a")
+    script = NATIVE_READ + "assert read(Path.home() / 'data/a') == b'shared'"
+    site.run(script, arguments=["~/data"])
+    assert not (site.homes / "b/data").is_symlink()
+
+
 def test_a_native_writer_is_not_redirected_and_a_reader_uploads_no_neighbor(site, disk):
     imitation = "class File:\n    def __init__(self, name, mode='r'): self.name = name"
     put(site.project, {"h5py.py": imitation})

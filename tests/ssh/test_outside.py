@@ -128,18 +128,18 @@ def test_many_links_share_one_copy(site, disk):
     ) == 2 and "class 20" not in sent(site)
 
 
-def test_a_host_uses_its_own_files_in_our_order_and_a_difference_is_said(site):
+def test_a_host_uses_its_own_files_in_our_order_and_what_it_writes_there_is_backed_up(site):
     data = make(site.project.parent / "data", {f"{number}": "x" for number in range(20)})
-    theirs = make(site.homes / "b/data", {f"{number}": "x" for number in range(19, 0, -1)})
+    make(site.homes / "b/data", {f"{number}": "x" for number in range(19, -1, -1)})
     (site.homes / "shared/data").symlink_to(data)
     script = """
 data = os.path.expanduser(sys.argv[1])
-write(f"seen{rank}", str([name for name in os.listdir(data) if name != "0"]))
+write(f"seen{rank}", str(os.listdir(data)))
 rank and write(f"{data}/index", "of b")
 """
     _, err = site.run(script, arguments=["~/data"])
-    assert "differs from your local version (0 is missing on that host). Add --copy " in err
-    assert f"me@b wrote index to its own {theirs}" in err and "the working directory to me@b" in err
+    assert "me@b wrote " in err and "the working directory to me@b" in err
+    assert [text for path, text in site.files().items() if path.endswith("/index")] == ["of b"]
     assert site.files()["seen0"] == site.files()["seen1"]
 
 

@@ -21,13 +21,15 @@ def make(root, files):
     return root
 
 
-def test_a_line_names_the_file_whose_contents_differ_and_its_advice_works(site, homes):
+def test_a_different_version_of_an_argument_stops_the_run_and_both_options_work(site, homes):
     for host in ("shared", "b"):
         make(site.homes / host, {"pets/a.jpg": "same", "pets/train/labels": host[0]})
     script = "print(rank, Path(sys.argv[1], 'train/labels').expanduser().read_text())"
-    out, err = site.run(script, arguments=["~/pets"])
-    assert "(train/labels has different contents). Add --copy ~/pets to upload" in err
-    assert "1 b" in out and "delete" not in err
+    out, err = site.run(script, arguments=["~/pets"], code=2)
+    assert "me@b has a different version of ~/pets (train/labels has different contents)" in err
+    assert "--copy ~/pets" in err and "--no-copy ~/pets" in err and not out
+    for kept in ("~/pets", "~/pets/train", "~/pets/train/labels"):
+        assert "1 b" in site.run(script, f"--no-copy={kept}", arguments=["~/pets"])[0]
     assert "1 s" in site.run(script, "--copy=~/pets", arguments=["~/pets"])[0]
 
 
@@ -57,8 +59,22 @@ def test_an_empty_folder_for_output_counts_as_missing(site, homes, here, option,
     for host in ("b", "shared")[: 1 + here]:
         (site.homes / host / "results").mkdir()
     script = SHARES if is_shared else "assert '/mirrors/' not in sys.argv[2]"
-    _, err = site.run(script, arguments=[option, "~/results"])
-    assert ("exists only on me@b" in err) == (not (here or is_shared))
+    site.run(script, arguments=[option, "~/results"])
+
+
+@pytest.mark.parametrize("kept", ["~/data", "~/data/own"])
+def test_no_copy_keeps_an_argument_or_a_part_of_it_off_the_host(site, homes, kept):
+    make(site.homes / "shared", {"data/own/a": "PRIVATE", "data/b": "1"})
+    (site.project / "link").symlink_to(site.homes / "shared/data/own")
+    _, err = site.run("", f"--no-copy={kept}", arguments=["~/data"])
+    assert b"PRIVATE" not in site.traces_on() and "is missing" not in err
+    assert ("~/data to me@b" in err) == (kept != "~/data")
+
+
+def test_an_identical_checkpoint_is_not_uploaded(site, homes):
+    for host in ("shared", "b"):
+        make(site.homes / host, {"model/weights": "same"})
+    site.run("assert '/mirrors/' not in sys.argv[2]", arguments=["--checkpoint", "~/model"])
 
 
 def test_the_link_of_another_run_is_no_folder_of_the_host(site, homes):

@@ -35,7 +35,8 @@ barrier()
 names = "link", "data/raw", "data/alias", "data/shared", "out/0.pt", "out/1.pt", "new1.csv"
 write(f"seen{rank}", " ".join(filter(os.path.exists, names)))
 """
-    _, err = site.run(script, "--set=launch.copy_gb=0.0005", hosts="localhost,me@b,me@c")
+    options = [f"--no-copy={path}" for path in ("notes", "link", "data/raw", "out", "new1.csv")]
+    _, err = site.run(script, *options, "--set=launch.copy_gb=0.0005", hosts="localhost,me@b,me@c")
     assert site.files()["seen1"] == "data/shared out/1.pt new1.csv"
     assert site.files()["seen2"] == "data/shared"
     assert b"SECRET" not in site.traces_on("b") + site.traces_on("c")
@@ -73,15 +74,20 @@ for step in range(3):
     assert b"old " not in site.traces_on().replace(b"old files", b"")
 
 
-def test_a_host_can_use_its_own_version_of_an_excluded_dataset(site, homes):
+@pytest.mark.parametrize("arguments", [["~/data"], ["~/data/a"]])
+def test_a_different_version_of_an_excluded_dataset_needs_no_copy(site, homes, arguments):
     homes("shared", "data/a"), homes("b", "data/a")
     (site.project / "data").symlink_to(site.homes / "shared/data")
     prepare(site, "data/\n")
-    _, err = site.run("write(f'seen{rank}', Path('data/a').read_text())", arguments=["~/data"])
-    assert results(site) == {"seen0": "shared", "seen1": "b"} and "--copy" not in err
-    assert err.count(f"me@b will use its own version of {site.homes}/shared/data.") == 1
-    assert "That path is excluded by .arignoteignore, so it was not compared" in err
-    assert "cannot read it" not in err
+    script = "write(f'seen{rank}', Path(sys.argv[1], '' if 'a/a' in sys.argv[1] else 'a')"
+    script += ".expanduser().read_text())"
+    _, err = site.run(script, arguments=arguments, code=2)
+    assert "(a has different contents)" in err and f"add --no-copy {arguments[0]}" in err
+    assert " --copy" not in err and not results(site)
+    site.run(script, "--no-copy=~/data", arguments=arguments)
+    assert results(site) == {"seen0": "shared", "seen1": "b"}
+    (site.homes / "b/data/a").write_text("shared")
+    site.run(script, arguments=arguments)
 
 
 def link_dataset(site, patterns, here, there):
@@ -100,47 +106,38 @@ def link_dataset(site, patterns, here, there):
 @pytest.mark.parametrize(
     ("patterns", "here", "there", "named"),
     [
-        ("*.npy", {"a.npy": "1", "sub/b.npy": "1"}, None, "a.npy, sub/b.npy"),
-        ("*.npy", {"a.npy": "SECRET"}, {"a.npy": "old"}, "a.npy"),
-        ("*.npy", {"a.npy": "SECRET"}, {}, "a.npy"),
-        ("*.npy", {}, {"sub/a.npy": "old"}, "sub/a.npy"),
-        ("data/raw/", {"raw/deep/a": "SECRET"}, {"raw/deep/a": "old", "raw/b": "old"}, "raw"),
+        ("*.npy", {"a.npy": "1", "sub/b.npy": "1"}, None, ""),
+        ("*.npy", {"a.npy": "SECRET"}, {"a.npy": "old123"}, "a.npy has different contents"),
+        ("*.npy", {"SECRET.npy": "SECRET", "SECRET/a.npy": ""}, {}, ""),
+        ("*.npy", {}, {"sub/a.npy": "old"}, "sub/a.npy exists only on that host"),
+        ("data/raw/", {"raw/deep/a": "SECRET"}, {"raw/deep/a": "old"}, "raw/deep/a has different"),
+        ("data", {"SECRET/a": "SECRET"}, {}, "SECRET/a is missing on that host"),
     ],
-    ids=["identical", "outdated", "only local", "only remote", "directory"],
+    ids=["identical", "outdated", "only local", "only remote", "directory", "incomplete"],
 )
-def test_excluded_parts_of_a_host_s_own_dataset_are_named_but_not_compared(
-    site, patterns, here, there, named
-):
+def test_excluded_parts_of_a_host_s_own_dataset_are_compared(site, patterns, here, there, named):
     same = {"labels.csv": "same"}
     given = link_dataset(site, patterns, same | here, same | (here if there is None else there))
-    _, err = site.run("", **given)
-    assert f"Some paths in it ({named}) are excluded by .arignoteignore, so they were not" in err
-    assert "differs" not in err and "--copy" not in err and b"SECRET" not in site.traces_on()
+    _, err = site.run("", **given, code=2 if named else 0)
+    assert named in err and ("--no-copy ~/corpus" in err) == bool(named)
+    assert " --copy" not in err and b"SECRET" not in site.traces_on()
 
 
 @pytest.mark.usefixtures("homes")
-def test_the_other_files_of_a_partly_excluded_dataset_are_still_compared(site):
+def test_the_other_files_of_a_partly_excluded_dataset_can_be_copied(site):
     files = {"a.npy": "1", "labels.csv": "new"}
     given = link_dataset(site, "*.npy", files, files | {"labels.csv": "old"})
-    assert "(labels.csv has different contents). Add --copy" in site.run("", **given)[1]
-    _, err = site.run("assert Path('data/labels.csv').read_text() == 'new'", "--copy=~/corpus")
-    assert "will use its own version" not in err
+    _, err = site.run("", **given, code=2)
+    assert "(labels.csv has different contents)" in err and "Add --copy ~/corpus" in err
+    site.run("assert Path('data/labels.csv').read_text() == 'new'", "--copy=~/corpus")
 
 
 @pytest.mark.usefixtures("homes")
 def test_a_file_that_is_no_longer_excluded_is_compared_despite_cached_hashes(site):
-    given = link_dataset(site, "*.npy", {"a.npy": "1", "b": "1"}, {"a.npy": "2", "b": "1"})
-    assert "differs" not in site.run("", **given)[1]
+    given = link_dataset(site, "*.npy", {"a.npy": "1", "b": "1"}, {"b": "1"})
+    site.run("", **given)
     prepare(site, "notes/")
-    _, err = site.run("", **given)
-    assert "(a.npy has different contents)" in err and "not compared" not in err
-
-
-@pytest.mark.usefixtures("homes")
-def test_an_excluded_argument_that_a_host_has_itself_is_named(site):
-    link_dataset(site, "*.npy", {"a.npy": "1"}, {"a.npy": "2"})
-    _, err = site.run("", arguments=["~/corpus/a.npy"])
-    assert f"me@b will use its own version of {site.homes}/shared/corpus/a.npy. That path" in err
+    assert "(a.npy is missing on that host)" in site.run("", **given, code=2)[1]
 
 
 @pytest.mark.usefixtures("homes")
@@ -155,122 +152,38 @@ def test_a_copy_hides_a_host_s_own_version_of_an_excluded_argument(site, others)
 
 @pytest.mark.usefixtures("homes")
 def test_a_host_can_read_an_excluded_argument_in_its_own_dataset(site):
-    link_dataset(site, "*.npy", {"a.npy": "1"}, {"a.npy": "old"})
+    link_dataset(site, "*.npy", {"a.npy": "1"}, {"a.npy": "1"})
     _, err = site.run("Path('data/a.npy').read_text()", arguments=["~/corpus", "data/a.npy"])
-    assert "Some paths in it (a.npy) are excluded" in err and "cannot read it" not in err
+    assert "cannot read it" not in err
     (site.homes / "b/corpus/a.npy").unlink()
     assert "cannot read it" in site.run("", arguments=["~/corpus", "data/a.npy"])[1]
 
 
-@pytest.mark.parametrize("patterns", ["*.npy", "data"])
-def test_a_shared_dataset_is_not_claimed_to_be_a_host_s_own(site, patterns):
-    (dataset := site.project.parent / "mounted").mkdir()
-    (dataset / "a.npy").touch(), (dataset / "labels.csv").touch()
-    (site.project / "data").symlink_to(dataset)
-    prepare(site, patterns)
-    site.customize("""
-def lexists(path, hides=os.path.lexists):
-    return os.path.exists(path) if "/mounted/" in str(path) else hides(path)
-os.path.lexists = lexists
-""")
-    assert "its own version" not in site.run("")[1]
-    # On a read-only mount, the launcher cannot create the file that would reveal the sharing.
-    site.customize("""
-def access(path, mode, real=os.access, **options):
-    return real(path, mode, **options) and not (mode & os.W_OK and str(path).endswith("/mounted"))
-os.access = access
-""")
-    assert f"its own version of {dataset}, unless the hosts share it" in site.run("")[1]
-
-
-RESTART_WARNING = (
-    "which is excluded by .arignoteignore, so the workers on me@b cannot read it after a restart"
-)
-
-
 @pytest.mark.parametrize(
-    ("patterns", "script", "named"),
+    ("patterns", "options", "settings", "code"),
     [
-        ("out/", "[write(f'out/{name}.pt') for name in 'aab']", "out/a.pt"),
-        ("*.ckpt", "rank and (write('tmp'), os.replace('tmp', 'last.ckpt'))", "last.ckpt"),
-        ("*.json", "rank or write('out/checkpoint-3/state.json')", "out/checkpoint-3/state.json"),
-        ("checkpoints", "rank or write('checkpoints/latest')", "checkpoints/latest"),
+        ("outputs/", ["--restarts=1"], "save_strategy='steps', load_best_model_at_end=False", 2),
+        ("outputs/", [], "save_strategy='steps', load_best_model_at_end=True", 2),
+        ("outputs/", [], "save_strategy='steps', load_best_model_at_end=False", 0),
+        ("outputs/", ["--restarts=1"], "save_strategy='no', load_best_model_at_end=False", 0),
+        ("*.log", ["--restarts=1"], "save_strategy='steps', load_best_model_at_end=True", 0),
     ],
 )
-def test_with_restarts_an_excluded_checkpoint_gets_one_warning(site, patterns, script, named):
-    prepare(site, patterns)
-    _, err = site.run(script, "--restarts=1")
-    assert f"{named}, {RESTART_WARNING}. If that file is a checkpoint, " in err
-    assert err.count(RESTART_WARNING) == 1
-
-
-@pytest.mark.parametrize(
-    ("patterns", "top"), [("cache/\nout/", ""), ("*.pt", ""), ("cache/\nout/", "work/")]
-)
-def test_an_excluded_cache_does_not_use_up_the_warning_about_checkpoints(site, patterns, top):
-    prepare(site, patterns)
-    script = f"""
-from itertools import product
-for letters in product("abcdefghijk", repeat=3) if rank == 0 else ():
-    write(f"{top}cache/{{''.join(letters)}}.pt")
-rank or (write("{top}cache/train/features.pt"), write("{top}out/ckpt.pt"))
-"""
-    _, err = site.run(script, "--restarts=1")
-    assert f"{top}out/ckpt.pt, {RESTART_WARNING}" in err and err.count(RESTART_WARNING) == 2
-
-
-def test_the_warnings_about_excluded_checkpoints_are_limited(site):
-    prepare(site, "*.pt")
-    _, err = site.run("rank or [write(f'{name}/a.pt') for name in 'abcdefgh']", "--restarts=1")
-    assert err.count(RESTART_WARNING) == 5
-
-
-@pytest.mark.usefixtures("homes")
-@pytest.mark.parametrize(
-    ("patterns", "arguments"), [("out/", ["~/out"]), ("*.pt", ["~/out", "~/out/run"])]
-)
-def test_an_empty_directory_on_a_host_gets_the_restart_warning(site, patterns, arguments):
-    for host in ("shared", "b"):
-        (site.homes / host / "out/run").mkdir(parents=True)
-    (site.project / "out").symlink_to(site.homes / "shared/out")
-    prepare(site, patterns)
-    _, err = site.run("rank or write('out/run/a.pt')", "--restarts=1", arguments=arguments)
-    assert f"out/run/a.pt, {RESTART_WARNING}" in err
-
-
-def test_with_restarts_a_checkpoint_behind_an_excluded_symlink_gets_a_warning(site, disk):
-    (site.project / "out").symlink_to(disk)
-    prepare(site, "out")
-    _, err = site.run("rank and write('out/a.pt')", "--restarts=1")
-    assert f"{disk}/a.pt, {RESTART_WARNING}" in err
-
-
-def test_with_restarts_the_trainer_s_excluded_output_dir_gets_a_warning_before_any_save(site):
+def test_the_run_stops_if_the_trainer_must_load_from_an_excluded_output_dir(
+    site, patterns, options, settings, code
+):
     trainer = "class Trainer:\n    def train(self, resume_from_checkpoint=None): pass"
-    prepare(site, "outputs/", {"transformers/__init__.py": "", "transformers/trainer.py": trainer})
-    script = """
+    prepare(site, patterns, {"transformers/__init__.py": "", "transformers/trainer.py": trainer})
+    script = f"""
 from types import SimpleNamespace
 from arignote.ssh.worker import checkpoint_paths, paths
 checkpoint_paths.watch_trainer(paths.paths().real)  # The real `import torch` does this.
 from transformers.trainer import Trainer
-Trainer.args = SimpleNamespace(output_dir="outputs")
+Trainer.args = SimpleNamespace(output_dir="outputs", {settings})
 Trainer().train()
 """
-    _, err = site.run(script, "--restarts=1")
-    assert err.count(f"saves to outputs, {RESTART_WARNING}. If --restarts") == 1
-
-
-@pytest.mark.parametrize(
-    ("patterns", "options"), [("out/", []), ("*.log\n*.tmp\n*.png", ["--restarts=1"])]
-)
-def test_no_restart_warning_without_restarts_or_for_other_files(site, patterns, options):
-    prepare(site, patterns)
-    script = """
-if rank == 0:
-    write("out/checkpoint-1/a.log"), write("out/checkpoint-1/a.png")
-    write("out/checkpoint.pt.tmp"), os.replace("out/checkpoint.pt.tmp", "out/checkpoint.pt")
-"""
-    assert RESTART_WARNING not in site.run(script, *options)[1]
+    _, err = site.run(script, *options, code=code)
+    assert err.count("the Trainer's output_dir outputs is excluded") == bool(code)
 
 
 def test_a_remote_write_replaces_a_file_of_this_run_without_a_backup(site):
@@ -286,7 +199,7 @@ barrier()
 rank and write("stale", str(os.path.exists("out/b")))
 write("out/same", "equal")
 """
-    _, err = site.run(script)
+    _, err = site.run(script, "--no-copy=out")
     expected = {"out/deep/a": "second", "out/b": "second", "out/same": "equal", "stale": "False"}
     assert results(site) == expected and "conflict" not in err
 
@@ -359,7 +272,7 @@ for step in range(2 * (rank == 0)):
     shutil.rmtree("ckpt/sub"), write("ckpt/sub/b", "new")
     os.remove("saves/c.pt"), write("saves/c.pt", "new")
 """
-    _, err = site.run(script)
+    _, err = site.run(script, "--no-copy=ckpt", "--no-copy=saves")
     assert f"a worker on me@b cannot see {named} (excluded by .arignoteignore)" in err
     assert backups(site) == sorted(old.values())
 
@@ -372,7 +285,7 @@ barrier()
 if rank == 0:
     os.rename("ckpt", "previous"), write("ckpt/a.pt", "new"), shutil.rmtree("previous")
 """
-    site.run(script)
+    site.run(script, "--no-copy=ckpt")
     assert results(site)["ckpt/a.pt"] == "new" and backups(site) == ["old", "old log"]
 
 

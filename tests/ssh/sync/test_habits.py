@@ -193,9 +193,10 @@ if rank:
 """
     _, err = run(site, script)
     mine = dict.fromkeys(("settings", "notes"), "mine")
-    assert site.files() == {**mine, "results": "mine, new", "compiled": "new"}
+    kept = {"aside/me@b/notes": "OLD clone"}
+    assert site.files() == {**mine, **kept, "results": "mine, new", "compiled": "new"}
     assert (own_path / "results").read_text() == "old clone"
-    assert "me@b wrote notes to its own" in err and "rsync -a" in err
+    assert "/notes to a directory that is not synced" in err
 
 
 def test_an_import_by_the_absolute_path_takes_the_copy(site):

@@ -234,11 +234,8 @@ def test_a_token_stays_if_its_folder_is_copied_from_the_top(tmp_path, monkeypatc
 def test_a_host_with_other_shards_of_the_same_size_is_named(site):
     for host in ("shared", "b"):
         make(site.homes / host, {"results/shard_0.pt": "same", "results/shard_1.pt": host[0]})
-    _, err = site.run("", arguments=["~/results"])
-    assert re.search(
-        r"me@b will use its own .*results, which differs from your local version \(shard_1.pt has",
-        err,
-    ), err
+    _, err = site.run("", arguments=["~/results"], code=2)
+    assert "me@b has a different version of ~/results (shard_1.pt has different" in err
 
 
 def test_a_host_that_mounts_the_working_folder_gets_the_cycle_for_a_copy(site, disk):

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 import xxhash
 
-from arignote.ssh.disk import ignore, tree
+from arignote.ssh.disk import tree
 from arignote.ssh.disk.amount import FILES_PER_GB, Amount, Listed
 from arignote.ssh.disk.listing import Entry, Listing, Type
 from arignote.ssh.files.mirror_store import mirrors_folder
@@ -48,9 +48,8 @@ class Fingerprint:
 
     A directory's key is the index of its entry in `paths`, a slash, and its relative path.
 
-    Attributes:
-        excluded: the files and directories that `listed` skipped because of `.arignoteignore`, in
-            the same form as the keys. It is always empty on a remote host.
+    Files that `.arignoteignore` excludes are included. Their names and hashes never leave the local
+    host, because the remote host sends its own hashes for the comparison.
     """
 
     def __init__(self, paths: Sequence[str], most_gb: float) -> None:
@@ -62,12 +61,11 @@ class Fingerprint:
         self._folders: dict[str, _Folder] = {}
         self._sizes: list[int] = []
         self._records: dict[str, dict[str, Any]] = {}
-        self.excluded: set[str] = set()
 
     def listed(self) -> Listed:
         """Scan the paths and summarize their metadata. Call this before the other methods."""
         deadline = time.monotonic() + COUNT_SECONDS
-        for key, folder in _folders_at(self._paths, self.excluded):
+        for key, folder in _folders_at(self._paths, skips_excluded=False):
             if len(self._sizes) > self._most_files and time.monotonic() > deadline:
                 return Listed(Amount(len(self._sizes), sum(self._sizes), is_whole=False), {}, "")
             if sizes := tree.sizes_of_files(folder.packed):
@@ -75,17 +73,16 @@ class Fingerprint:
                 self._sizes += sizes
         return self._summary()
 
-    def without(self, folders: Sequence[str], files: Mapping[str, Sequence[str]]) -> Listed:
-        """Leave some directories and files out of the comparison, and return the new summary.
+    def without(self, files: Mapping[str, Sequence[str]]) -> Listed:
+        """Leave files out of the comparison, and return the new summary.
 
         Args:
-            folders: the keys of the directories whose files are all left out.
             files: the names to leave out, by the key of their directory.
         """
         for key, names in files.items():
             self._folders[key] = self._folders[key]._replace(omitted=frozenset(names))
-        for key in [*folders, *(key for key in files if not self.sizes_in(key))]:
-            del self._folders[key], self._records[key]
+            if not self.sizes_in(key):
+                del self._folders[key], self._records[key]
         self._sizes = [size for key in self._folders for size in self.sizes_in(key).values()]
         return self._summary()
 
@@ -163,7 +160,8 @@ class Fingerprint:
 
 def has_files(paths: Sequence[str]) -> bool:
     """Return whether there is any regular file at or below these paths."""
-    return any(tree.sizes_of_files(folder.packed) for _, folder in _folders_at(paths, set()))
+    folders = _folders_at(paths, skips_excluded=True)
+    return any(tree.sizes_of_files(folder.packed) for _, folder in folders)
 
 
 def share_of(sizes: Sequence[int], most_bytes: float) -> int | None:
@@ -183,13 +181,13 @@ def share_of(sizes: Sequence[int], most_bytes: float) -> int | None:
     return 1 << int(math.log2(share)) if share >= 1 else 0
 
 
-def _folders_at(paths: Sequence[str], excluded: set[str]) -> Iterator[tuple[str, _Folder]]:
-    """Yield each directory with its key, and add the paths that are skipped to `excluded`."""
+def _folders_at(paths: Sequence[str], *, skips_excluded: bool) -> Iterator[tuple[str, _Folder]]:
+    """Yield each directory with its key."""
     for index, path in enumerate(paths):
         scan = one_root([Path(path)]).scan()
+        scan.skips_excluded = skips_excluded
         for folder, packed in scan.folders():
             yield f"{index}/{folder}", _Folder(scan.root, folder, packed)
-        excluded |= {f"{index}/{p}" for p, why in scan.left_out.items() if why == ignore.EXCLUDED}
 
 
 def _hashed(file: Path, entry: Entry, most_bytes: int | None, old: list[str] | None) -> list[str]:

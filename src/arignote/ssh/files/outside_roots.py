@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from arignote.ssh.disk import privacy, tree
+from arignote.ssh.disk import ignore, privacy, tree
 from arignote.ssh.disk.amount import Amount
 from arignote.ssh.disk.lazy import lazy_in
 from arignote.ssh.disk.listing import Listing, Type, entry_at, parent_of, stays_in_scope, target_of
@@ -24,7 +24,7 @@ from arignote.ssh.files.argument_paths import is_folder, real_path
 from arignote.ssh.files.mirror_store import mirrors_folder
 from arignote.ssh.worker.scope import Scope, path_and_parents
 
-_MOST_ROOTS, _MOST_NAMED = 16, 1000
+_MOST_ROOTS = 16
 COUNT_SECONDS = 10.0
 """The time limit for a scan that only counts or compares files, and does not lead to a copy."""
 
@@ -39,6 +39,7 @@ class OutsideRoot:
         is_new: whether the paths do not exist yet.
         stems: the paths to which a script may append a suffix.
         others: other paths that the user passed, which never count as siblings of these paths.
+        kept: the `--no-copy` paths, which are left out if they are inside these paths.
     """
 
     def __init__(
@@ -47,6 +48,7 @@ class OutsideRoot:
         root: Path,
         stems: Collection[Path] = (),
         others: Iterable[Path] = (),
+        kept: Iterable[Path] = (),
         *,
         is_new: bool = False,
     ) -> None:
@@ -56,6 +58,7 @@ class OutsideRoot:
         sibling_of = Scope(named, extended).sibling_of
         below = (self.relative(p) for p in (others if extended else ()) if p.is_relative_to(root))
         excluded = list(filter(sibling_of, below))
+        excluded += [self.relative(path) for path in kept if root in path.parents]
         # The working directory is synchronized separately.
         if any(map(self.paths.__contains__, working.parents)):
             excluded.append(self.relative(working))
@@ -89,13 +92,15 @@ class OutsideRoot:
 def one_root(paths: Sequence[Path]) -> OutsideRoot:
     """Group non-nested `paths` under the deepest directory that contains all of them."""
     is_whole = len(paths) == 1 and paths[0].is_dir()
-    return OutsideRoot(
-        paths, Path(os.path.commonpath([p if is_whole else p.parent for p in paths]))
-    )
+    root = Path(os.path.commonpath([p if is_whole else p.parent for p in paths]))
+    return OutsideRoot(paths, root)
 
 
 def roots_for(
-    paths: Collection[Path], stems: Collection[Path], others: Collection[Path]
+    paths: Collection[Path],
+    stems: Collection[Path],
+    others: Collection[Path],
+    kept: Collection[Path] = (),
 ) -> list[OutsideRoot]:
     """Group paths for copying. Each directory is a group, and files are grouped by parent.
 
@@ -112,19 +117,24 @@ def roots_for(
         # Each root costs several round trips, and a dataset subset may consist of many symlinks.
         outer = [path for path in paths if folders.isdisjoint(path.parents)]
         root = Path(os.path.commonpath([path.parent for path in outer]))
-        return [OutsideRoot(outer, root, stems, others)]
-    found = [OutsideRoot(some, root, stems, others) for some, root in groups]
+        return [OutsideRoot(outer, root, stems, others, kept)]
+    found = [OutsideRoot(some, root, stems, others, kept) for some, root in groups]
     return sorted(found, key=lambda outside: outside.whole)
 
 
 def roots_for_new(
-    paths: Collection[Path], stems: Collection[Path], others: Collection[Path]
+    paths: Collection[Path],
+    stems: Collection[Path],
+    others: Collection[Path],
+    kept: Collection[Path] = (),
 ) -> list[OutsideRoot]:
     """Group paths that do not exist yet by their nearest existing parent directory."""
     groups = defaultdict(list)
     for path in paths:
         groups[nearest_folder(path)].append(path)
-    return [OutsideRoot(some, root, stems, others, is_new=True) for root, some in groups.items()]
+    return [
+        OutsideRoot(some, root, stems, others, kept, is_new=True) for root, some in groups.items()
+    ]
 
 
 def siblings_in(root: Path, scope: Scope) -> list[str]:
@@ -183,7 +193,9 @@ class OutsideScan(Scan):
                 ):
                     # Another run created this symlink for `--copy`, and removes it when it ends.
                     del rows[name]
-                elif why := privacy.why_never_copied(real):
+                elif (why := privacy.why_never_copied(real)) and (
+                    self.skips_excluded or why != ignore.EXCLUDED
+                ):
                     self.left_out[folder + name] = why
                     del rows[name]
                 elif self._must_follow(folder + name, real):
@@ -280,10 +292,10 @@ def written_at(paths: list[str], since_ns: int) -> dict[str, Listing]:
         real = Path(own_path(path))
         entries = {"": entry} if (entry := entry_at(real.parent, real.name)) else {}
         for folder, packed in tree.Scan(real, is_filtered=False).folders():
-            if time.monotonic() > deadline or len(entries) > 100 * _MOST_NAMED:
+            if time.monotonic() > deadline:
                 break
             if tree.totals(packed)[2] >= since_ns:
                 entries |= tree.unpacked({folder: packed}, [folder])
         new = [(p, e) for p, e in entries.items() if e.type == Type.FILE and e.ctime_ns >= since_ns]
-        found[path] = dict(new[:_MOST_NAMED])
+        found[path] = dict(new)
     return found

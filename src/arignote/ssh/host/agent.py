@@ -45,7 +45,7 @@ class Agent:
         self.host, self.port, self.transfer = Machine(), ports.Port(), Receiver(channel)
         self.process = Process(channel)
         self.mirrors = Files(self._calls, self._give_up)
-        self.outside = self.mirrors.outside
+        self.outside, self.results = self.mirrors.outside, self.mirrors.results
         self.torchrun = Torchrun(self._tell, self.mirrors)
 
     def serve(self) -> NoReturn:
@@ -110,6 +110,7 @@ class Agent:
         end_descendants()
         self.torchrun.remove_folder()
         self.mirrors.end_services()
+        self.results.symlinks.remove()
         self.host.copy_symlinks.remove()
         self.process.end_tunnels()
 

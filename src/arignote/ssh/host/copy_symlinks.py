@@ -1,7 +1,7 @@
-"""Create temporary symlinks on a remote host, so that `--copy` files keep their original paths.
+"""Create temporary symlinks on a remote host, so that copied files keep their original paths.
 
-Python code in the workers is redirected anyway, so the links are for shells and native libraries.
-The agent removes them when it exits.
+Python code in the workers is redirected to a mirror anyway, so those links are for shells and
+native libraries. The agent removes them when it exits.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import shutil
 import tempfile
 from contextlib import suppress
 from pathlib import Path
@@ -16,7 +17,7 @@ from typing import IO
 
 from arignote.ssh.files.mirror_store import mirrors_folder
 
-_PREFIX = "links-"
+_PREFIX, _STORE = "links-", ".files"
 
 
 class CopySymlinks:
@@ -28,16 +29,34 @@ class CopySymlinks:
 
     def __init__(self) -> None:
         self._record: IO[str] | None = None
+        self._path = ""
+
+    @property
+    def store(self) -> Path:
+        """A directory for the symlinks' targets, which is removed together with the symlinks."""
+        self._open_record()
+        (folder := Path(self._path + _STORE)).mkdir(mode=0o700, exist_ok=True)
+        return folder
 
     def add(self, targets: dict[str, str]) -> None:
         """Link each path to its target where permissions allow, without replacing any file."""
         for name, target in targets.items():
             with suppress(OSError):
-                for folder in reversed(Path(name).parents):
-                    if not folder.exists():
-                        folder.mkdir()
-                        self._note(folder, "")
+                self.make_folder(Path(name).parent)
                 self._symlink(Path(name), Path(target))
+
+    def make_folder(self, path: Path) -> None:
+        """Create a directory and its parents. They are removed again if they are empty by then."""
+        for folder in (*reversed(path.parents), path):
+            if not folder.exists():
+                folder.mkdir()
+                self._note(folder, "")
+
+    def withdraw(self, name: Path, target: Path) -> None:
+        """Remove a symlink, unless something else has taken its place."""
+        with suppress(OSError):
+            if name.readlink() == target:
+                name.unlink()
 
     def remove(self) -> None:
         """Remove the symlinks and directories that this agent, or a killed agent, created."""
@@ -51,8 +70,9 @@ class CopySymlinks:
                     with suppress(OSError):
                         if not target:
                             Path(name).rmdir()
-                        elif Path(name).readlink() == Path(target):
-                            Path(name).unlink()
+                        else:
+                            self.withdraw(Path(name), Path(target))
+                shutil.rmtree(f"{path}{_STORE}", ignore_errors=True)
                 path.unlink()
 
     def _symlink(self, name: Path, target: Path) -> None:
@@ -71,11 +91,15 @@ class CopySymlinks:
                 self._symlink(name / child, target / child)
 
     def _note(self, name: Path, target: str) -> None:
+        self._open_record().write(json.dumps([str(name), target]) + "\n")
+
+    def _open_record(self) -> IO[str]:
         if self._record is None:
             (cache := mirrors_folder().parent).mkdir(parents=True, exist_ok=True)
-            self._record = os.fdopen(tempfile.mkstemp(prefix=_PREFIX, dir=cache)[0], "w", 1)
+            handle, self._path = tempfile.mkstemp(prefix=_PREFIX, dir=cache)
+            self._record = os.fdopen(handle, "w", 1)
             fcntl.flock(self._record, fcntl.LOCK_EX)
-        self._record.write(json.dumps([str(name), target]) + "\n")
+        return self._record
 
 
 def _is_in_mirror(name: Path) -> bool:

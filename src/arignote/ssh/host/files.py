@@ -22,6 +22,7 @@ from arignote.ssh.disk.watch import Writes
 from arignote.ssh.files.mirror import Mirror
 from arignote.ssh.files.mirror_store import adopt, open_mirror, prune, reopen_mirror
 from arignote.ssh.host.outside_paths import OutsidePaths
+from arignote.ssh.host.results import HostResults
 from arignote.ssh.protocol.agent import (
     Leftover,
     MirrorName,
@@ -32,6 +33,7 @@ from arignote.ssh.protocol.agent import (
     WriteState,
 )
 from arignote.ssh.protocol.disk import Disk, Launcher
+from arignote.ssh.protocol.results import RESULTS_KEY
 from arignote.ssh.rpc.calls import Calls
 from arignote.ssh.rpc.interfaces import Server, stub
 from arignote.ssh.sync.deletions import Deletions
@@ -42,7 +44,7 @@ from arignote.ssh.sync.router import Router
 from arignote.ssh.sync.scanner import Scanner
 from arignote.ssh.sync.service import Service
 from arignote.ssh.sync.tails import Tails
-from arignote.ssh.worker.protocol import WORKING, FolderRequests, Workers
+from arignote.ssh.worker.protocol import WORKING, FolderRequests, ResultRequests, Workers
 from arignote.ssh.worker.scope import Scope
 
 
@@ -57,10 +59,20 @@ class Files(Mirrors):
         self._calls, self._on_lost = calls, on_lost
         self._mirrors: dict[str, Mirror] = {}
         self._services: dict[str, Service] = {}
-        self.control_folder: Path | None = None
-        self.outside = OutsidePaths()
+        self._control_folder: Path | None = None
+        self.outside, self.results = OutsidePaths(), HostResults()
         self._is_following = False
         self._forwarding = stub(Workers, calls.call)
+
+    @property
+    def control_folder(self) -> Path | None:
+        """The control directory of the workers. Set it just before they start."""
+        return self._control_folder
+
+    @control_folder.setter
+    def control_folder(self, folder: Path) -> None:
+        self._control_folder = folder
+        self.results.begin(folder)
 
     @property
     def saves(self) -> Path | None:
@@ -121,7 +133,8 @@ class Files(Mirrors):
             threading.Thread(target=service.follow, daemon=True).start()
         # Without a mirror of the working directory, forward its requests to the launcher.
         first: FolderRequests = workers.get(WORKING) or self._forwarding
-        self._listener.server = Server[Workers](Workers, Router(first, workers))
+        results = stub(ResultRequests, partial(self._calls.call, key=RESULTS_KEY))
+        self._listener.server = Server[Workers](Workers, Router(first, workers, results))
         self._is_following = True
         return self._listener.address, sentinels
 

@@ -14,10 +14,10 @@ from pathlib import Path
 
 from arignote.ssh.disk import hub_cache
 from arignote.ssh.disk.amount import Listed
-from arignote.ssh.disk.listing import Listing, entry_at, file_time_ns
+from arignote.ssh.disk.listing import entry_at
 from arignote.ssh.disk.presence import Presence, examine
 from arignote.ssh.files.fingerprint import Fingerprint, has_files
-from arignote.ssh.files.outside_roots import own_path, written_at
+from arignote.ssh.files.outside_roots import own_path
 from arignote.ssh.host.environment import with_offered
 from arignote.ssh.protocol.agent import Outside
 
@@ -39,9 +39,6 @@ class OutsidePaths(Outside):
         """The Hugging Face cache entry that the launcher most recently asked about."""
         self._stage: Path | None = None
 
-    def file_time(self) -> int:
-        return file_time_ns()
-
     def real_paths(self, paths: list[str]) -> list[str]:
         return list(map(own_path, paths))
 
@@ -55,8 +52,8 @@ class OutsidePaths(Outside):
     def names_in(self, keys: list[str]) -> dict[str, list[str]]:
         return {key: list(self._fingerprint.sizes_in(key)) for key in keys}
 
-    def without(self, folders: list[str], files: dict[str, list[str]]) -> Listed:
-        return self._fingerprint.without(folders, files)
+    def without(self, files: dict[str, list[str]]) -> Listed:
+        return self._fingerprint.without(files)
 
     def contents(self) -> dict[str, str]:
         return self._fingerprint.contents()
@@ -66,9 +63,6 @@ class OutsidePaths(Outside):
 
     def contents_in(self, key: str) -> dict[str, str]:
         return self._fingerprint.contents_in(key)
-
-    def written_at(self, paths: list[str], since_ns: int) -> dict[str, Listing]:
-        return written_at(paths, since_ns)
 
     def has_old_files(self, paths: list[str]) -> bool:
         for path in filter(own_path, paths):

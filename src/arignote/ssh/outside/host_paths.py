@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -103,10 +103,28 @@ class HostPaths:
 
         The keys are all the names that a script may use for such a path.
         """
+        return self._locations(name, self._named.asked.items())
+
+    def symlinks(self, name: str) -> dict[str, str]:
+        """Like `redirects`, for the other copied paths that exist on the local host."""
+
+        def is_copied(path: Path) -> bool:
+            why = self._outside.never_copied_reasons.get(path)
+            return not why and self._outside.in_copy(name, path) is not None
+
+        spelled = (one for one in self._named.spellings() if os.path.lexists(one.path))
+        pairs = {(Path(one.text).expanduser(), one.path) for one in spelled}
+        found = self._locations(name, sorted(pair for pair in pairs if is_copied(pair[1])))
+        # A symlink inside a mirror would count as a file that the run has written.
+        mirrors = tuple(f"{c.paths[name]}/" for c in self._outside.copies if name in c.names)
+        return {path: copy for path, copy in found.items() if not path.startswith(mirrors)}
+
+    def _locations(self, name: str, pairs: Iterable[tuple[Path, Path]]) -> dict[str, str]:
+        """Locate local paths on a host, given each path as typed and with its symlinks resolved."""
         if name not in self._outside.own:
             return {}
         names, found = self._names_on(name), {}
-        for path, real in self._named.asked.items():
+        for path, real in pairs:
             usual, there = [*names.usual(path), *names.usual(real)], self._outside.there(name, real)
             if real.is_relative_to(self._root):
                 # The path is a symlink into the working directory, which the host already has.

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from arignote.base.errors import shorten
 from arignote.ssh.disk import ignore
 from arignote.ssh.disk.amount import Amount, Listed
-from arignote.ssh.disk.listing import ancestors, entry_at, is_plain, is_same
-from arignote.ssh.files import refusals
 from arignote.ssh.files.fingerprint import Fingerprint
 from arignote.ssh.files.outside_roots import one_root
 from arignote.ssh.hosts import Hosts
@@ -31,8 +28,8 @@ class Compared(NamedTuple):
     path: Path | None = None
     """The named path that differs, if any."""
     difference: str = ""
-    excluded: Sequence[str] = ()
-    """The paths on either host that were not compared because `.arignoteignore` excludes them."""
+    is_excluded: bool = False
+    """Whether `.arignoteignore` excludes the file that differs, so that we cannot upload it."""
 
 
 @dataclass
@@ -41,7 +38,8 @@ class OwnPaths:
 
     hosts: Hosts
     name: str
-    begun_ns: int = 0
+    no_copies: Sequence[Path]
+    """The resolved `--no-copy` paths."""
     real: dict[Path, str] = field(default_factory=dict)
     """Maps each local path to its resolved path on the remote host."""
     hidden: dict[Path, str] = field(default_factory=dict)
@@ -74,12 +72,17 @@ class OwnPaths:
         found = Compared(ours.amount, ours.amount.is_whole and theirs.amount.is_whole)
         if not found.is_whole or ours.identity == theirs.identity:
             return found._replace(is_shared=found.is_whole)
-        if ignore.is_active():
-            theirs, excluded = self._without_excluded(paths, ours, theirs, own.excluded)
-            found = found._replace(excluded=_shown(paths, excluded))
+        folders: dict[str, Path] = {}
+        if ignore.is_active() or self.no_copies:
+            roots = [one_root([path]).root for path in paths]
+            parts = {key: key.partition("/") for key in {*ours.sizes, *theirs.sizes}}
+            folders = {key: roots[int(index)] / rest for key, (index, _, rest) in parts.items()}
+            ours, theirs = self._without_optional(own, ours, theirs, folders, paths)
         files: tuple[Mapping[str, object], Mapping[str, object]]
         if key := _first_difference(ours.sizes, theirs.sizes):
-            files = self._both(partial(own.sizes_in, key), partial(agent.sizes_in, key))
+            # The name of a directory that only the local host has may be private.
+            ask = partial(agent.sizes_in, key) if key in theirs.sizes else dict[str, int]
+            files = self._both(partial(own.sizes_in, key), ask)
         elif key := _first_difference(*self._both(own.contents, agent.contents)):
             files = self._both(partial(own.contents_in, key), partial(agent.contents_in, key))
         else:
@@ -87,70 +90,54 @@ class OwnPaths:
         name, (index, _, folder) = _first_difference(*files), key.partition("/")
         how = "is missing on that host" if name not in files[1] else "has different contents"
         how = "exists only on that host" if name not in files[0] else how
-        return found._replace(path=paths[int(index)], difference=f"{folder}{name} {how}")
+        return found._replace(
+            path=paths[int(index)],
+            difference=f"{folder}{name} {how}",
+            is_excluded=key in folders and ignore.excludes_target(folders[key] / name),
+        )
 
-    def _without_excluded(
-        self, paths: Sequence[Path], ours: Listed, theirs: Listed, skipped: set[str]
-    ) -> tuple[Listed, set[str]]:
-        """Remove the excluded files from the host's scan, since the local scan omits them too.
+    def _without_optional(
+        self,
+        own: Fingerprint,
+        ours: Listed,
+        theirs: Listed,
+        folders: Mapping[str, Path],
+        paths: Sequence[Path],
+    ) -> tuple[Listed, Listed]:
+        """Leave out the `--no-copy` files, and the excluded files that the host does not have.
 
-        The host receives only names that it has sent, and neither the patterns nor any local name.
+        The user means to keep the latter off the host, unless a whole path is excluded. The host
+        receives only names that it has sent, and neither the patterns nor any local name.
 
         Args:
-            skipped: the excluded paths that the local scan found.
-
-        Returns:
-            The host's new summary, and the excluded paths of both hosts.
+            folders: the local directory for each key of either host's fingerprint.
         """
-        roots = [one_root([path]).root for path in paths]
-        # A directory that matches the local listing cannot contain an excluded file.
-        local = {
-            key: f"{roots[int(key.partition('/')[0])]}/{key.partition('/')[2]}"
+        keys = [
+            key
             for key, sizes in theirs.sizes.items()
-            if sizes != ours.sizes.get(key)
-        }
-        folders = {key for key, folder in local.items() if ignore.excludes_contents(folder)}
-        listed, _ = self.hosts.beside(partial(self._agent.names_in, sorted(local.keys() - folders)))
-        files = {}
-        for key, names in listed.items():
-            # The local scan also skips a symlink to an excluded file, which the host may follow.
-            found = ignore.excluded_in(local[key], names) | {n for n in names if key + n in skipped}
-            if found:
-                files[key] = sorted(found)
-        if folders or files:
-            theirs, _ = self.hosts.beside(partial(self._agent.without, sorted(folders), files))
-        return theirs, skipped | folders | {key + name for key in files for name in files[key]}
+            if sizes != ours.sizes.get(key) or any(self._kept(folders[key], own.sizes_in(key)))
+        ]
+        names, _ = self.hosts.beside(partial(self._agent.names_in, keys))
+        skipped = {key: list(self._kept(folders[key], some)) for key, some in names.items()}
+        if skipped := {key: some for key, some in skipped.items() if some}:
+            theirs, _ = self.hosts.beside(partial(self._agent.without, skipped))
+        is_whole = any(map(ignore.excludes_target, paths))
+        omitted = {}
+        for key in (key for key in ours.sizes if key in names or key not in theirs.sizes):
+            local = own.sizes_in(key)
+            lacking = () if is_whole else local.keys() - set(names.get(key, ()))
+            hidden = (name for name in lacking if ignore.excludes_target(folders[key] / name))
+            omitted[key] = [*hidden, *self._kept(folders[key], local)]
+        return own.without(omitted), theirs
+
+    def _kept(self, folder: Path, names: Iterable[str]) -> Iterator[str]:
+        """Yield the names in a local directory that `--no-copy` covers."""
+        if any(top.is_relative_to(folder) or top in folder.parents for top in self.no_copies):
+            yield from (n for n in names if any(map((folder / n).is_relative_to, self.no_copies)))
 
     def _both(self, here: Callable[[], T], there: Callable[[], T]) -> tuple[T, T]:
         ours, theirs = self.hosts.beside(here, lambda _: there(), [self.name])
         return ours, theirs[self.name]
-
-    def about_writes(self, paths: Mapping[str, Path]) -> list[str]:
-        """Return warnings about files that the host wrote under `paths` (remote path to local)."""
-        found, _ = self.hosts.beside(partial(self._agent.written_at, list(paths), self.begun_ns))
-        lines = []
-        for here, (there, entries) in {paths[p]: (p, some) for p, some in found.items()}.items():
-            # Skip files that match the local ones, as they do on a shared file system.
-            if files := [
-                path or here.name
-                for path, entry in entries.items()
-                if (is_plain(path) or not path)
-                and not is_same(entry, entry_at((here / path).parent, (here / path).name))
-            ]:
-                (real,), _ = self.hosts.beside(partial(self._agent.real_paths, [there]))
-                command = refusals.rsync_command(here, self.name, real, is_back=True)
-                lines.append(
-                    f"{self.name} wrote {shorten(files)} to its own {there}, which is not copied "
-                    f"back. Run {command} to retrieve the output."
-                )
-        return lines
-
-
-def _shown(paths: Sequence[Path], keys: Collection[str]) -> list[str]:
-    """Convert paths in the form of `Fingerprint`'s keys to the relative paths for a message."""
-    parts = (key.rstrip("/").partition("/") for key in keys)
-    found = {path or paths[int(index)].name for index, _, path in parts}
-    return sorted(path for path in found if found.isdisjoint(ancestors(path)))
 
 
 def _first_difference(ours: Mapping[str, object], theirs: Mapping[str, object]) -> str:

@@ -7,7 +7,14 @@ from collections.abc import Mapping
 
 from arignote.ssh.disk.writers import note_fork
 from arignote.ssh.sync.for_workers import ForWorkers
-from arignote.ssh.worker.protocol import WORKING, Access, FolderRequests, Need, Workers
+from arignote.ssh.worker.protocol import (
+    WORKING,
+    Access,
+    FolderRequests,
+    Need,
+    ResultRequests,
+    Workers,
+)
 
 
 class Router(Workers):
@@ -16,9 +23,13 @@ class Router(Workers):
     Args:
         first: handles the working directory, and requests that are not about one directory.
         outside: the handlers of the other directories, by key. They may include `first`.
+        results: handles the requests about unsynced directories.
     """
 
-    def __init__(self, first: FolderRequests, outside: Mapping[str, ForWorkers]) -> None:
+    def __init__(
+        self, first: FolderRequests, outside: Mapping[str, ForWorkers], results: ResultRequests
+    ) -> None:
+        self._results = results
         self._first, self._by_key = first, {WORKING: first, **outside}
         self._others = [workers for workers in outside.values() if workers is not first]
 
@@ -85,6 +96,18 @@ class Router(Workers):
 
     def note_fork(self, pid: int, descriptors: list[int]) -> None:
         note_fork(pid, descriptors)
+
+    def announce_results(self) -> None:
+        self._results.announce_results()
+
+    def look_up_result(self, path: str, lists: bool) -> None:
+        self._results.look_up_result(path, lists)
+
+    def download_result(self, path: str) -> None:
+        self._results.download_result(path)
+
+    def make_result_folder(self, path: str) -> bool:
+        return self._results.make_result_folder(path)
 
     def _route(self, path: str) -> tuple[FolderRequests, str]:
         key, _, rest = path[1:].partition("/") if path.startswith("/") else (WORKING, "", path)

@@ -14,7 +14,7 @@ from functools import partial, wraps
 from typing import Any
 
 from arignote.base.internals import registry
-from arignote.ssh.worker import checkpoint_paths, datasets_ledger
+from arignote.ssh.worker import datasets_ledger
 from arignote.ssh.worker.outside_uses import WRITES
 from arignote.ssh.worker.paths import Paths
 from arignote.ssh.worker.replacing import replace
@@ -69,8 +69,10 @@ def _rmtree(paths: Paths, original: Function) -> Function:
 
 
 def _before_deletion(paths: Paths, path: Any, dir_fd: int | None, *, or_below: bool) -> None:
-    if own := paths.within(paths.real(path, dir_fd, follows=False)):
+    if own := paths.within(whole := paths.real(path, dir_fd, follows=False)):
         paths.agent.disk.before_removal(own, None, or_below)
+    elif own is None:
+        paths.results.before_removal(whole)
 
 
 def _rename(paths: Paths, original: Function) -> Function:
@@ -88,9 +90,8 @@ def _rename(paths: Paths, original: Function) -> Function:
         except FileNotFoundError:
             if not (paths.has_raced(old) and os.path.lexists(new)):
                 raise
-        if target:
-            checkpoint_paths.note_write(new)
-        else:
+        if not target:
+            paths.results.after_move(old, new)
             paths.uses.note(WRITES, new)
             datasets_ledger.note_rename(new)
         if source and must_wait:

@@ -1,0 +1,13 @@
+"""Bring back the results that workers write outside the synced directories.
+
+Workers record these writes (`worker/results.py`), and `ledger.py` finds the *shared directories*:
+those that both a local and a remote worker write in. A remote worker alone can therefore never
+choose where we write on the local host.
+
+At each barrier, and when a worker looks for a file there, `exchange.py` copies the remote workers'
+files in a shared directory to the local host. The remote hosts get placeholders for the other
+hosts' files, and download them on demand. A file that predates the run, or that several hosts wrote
+under one name, is never transferred.
+
+At the end, `strays.py` fetches all other results into `.arignote/aside`.
+"""

@@ -1,0 +1,394 @@
+"""Exchange the files that workers write in shared directories, while the workers run."""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import cache, partial
+from pathlib import Path
+from typing import NamedTuple
+
+from arignote.ssh.disk import privacy
+from arignote.ssh.disk.backups import Aside, label_of
+from arignote.ssh.disk.listing import OURS, Entry, entry_at, file_time_ns, identity, is_same
+from arignote.ssh.disk.result_files import State, remove_empty_parents, state_of
+from arignote.ssh.disk.staging import hard_link_or_copy
+from arignote.ssh.files.outside_roots import nearest_folder
+from arignote.ssh.files.path_names import PathNames
+from arignote.ssh.hosts import Hosts
+from arignote.ssh.protocol.results import Results
+from arignote.ssh.results import ledger, transfer
+from arignote.ssh.results.ledger import LOCAL, Ledger, Written, top_of
+from arignote.ssh.rpc.calls import ClosedError, StalledError
+from arignote.ssh.worker.protocol import ResultRequests
+from arignote.ssh.worker.results import Action
+
+_MOST_OPEN_BYTES = 1 << 24
+"""A larger file is transferred only after its writer has closed it."""
+Wanted = Callable[[Path], bool]
+
+
+class Fetched(NamedTuple):
+    """A remote worker's file that is now on the local host, with its metadata on both hosts."""
+
+    host: str
+    there: str
+    theirs: Entry
+    ours: Entry | None
+
+
+class Offered(NamedTuple):
+    """A local file for which a remote host has a placeholder at `there`."""
+
+    there: str
+    entry: Entry
+    is_placed: bool
+    """False if the host has a file of its own at that path, which we must not replace."""
+    is_sent: bool = False
+
+
+class Exchange:
+    """Keeps the shared directories up to date on all hosts. All methods are thread-safe.
+
+    Args:
+        is_no_copy: returns whether a path was passed to `--no-copy`.
+
+    Attributes:
+        is_due: whether the next barrier must call `settle`.
+        fetched: the files that remote workers wrote, and that are in place on the local host.
+        replaced: the backup of each file that predates the run and that a fetched file replaced.
+        searched: for each remote host, the paths at which native code may have left results, with
+            their local paths.
+    """
+
+    def __init__(self, hosts: Hosts, is_no_copy: Callable[[Path], bool]) -> None:
+        self._hosts, self.is_no_copy = hosts, is_no_copy
+        self.ledger, self.aside = Ledger(), Aside(Path.cwd() / OURS / "aside")
+        self.names: Mapping[str, PathNames] = {}
+        self.begun_ns, self.is_due = 0, False
+        self.fetched: dict[Path, Fetched] = {}
+        self.replaced: dict[Path, Path] = {}
+        self.searched: dict[str, dict[str, Path]] = defaultdict(dict)
+        self._offered: dict[str, dict[Path, Offered]] = defaultdict(dict)
+        self._typed: dict[str, dict[Path, Path]] = defaultdict(dict)
+        """For each host, the script's names for the directories that symlinks lead to."""
+        self._identical: set[tuple[Path, Entry]] = set()
+        self._is_separate: dict[tuple[str, Path], bool] = {}
+        self._lock, self._aside_lock = threading.RLock(), threading.Lock()
+
+    def begin(self, names: Mapping[str, PathNames]) -> None:
+        """Prepare for a start or restart of the workers, given each remote host's path names."""
+        with self._lock:
+            self.names, self.begun_ns = names, self.begun_ns or file_time_ns()
+            self.ledger.forget_remote_files()
+            # A host that has reconnected has lost its placeholders, so create them all again.
+            for host in list(self._offered):
+                with suppress(OSError):
+                    self.withdraw(host)
+            with suppress(OSError):
+                self.settle(insists=bool(self.ledger.files))
+
+    def withdraw(self, host: str) -> None:
+        """Remove all of a remote host's placeholders."""
+        if offered := self._offered.pop(host, {}):
+            self.agent(host).offer(dict.fromkeys(one.there for one in offered.values()), [])
+
+    def agent(self, host: str) -> Results:
+        """Return the RPC stub for a host's results."""
+        return self._hosts.by_name[host].agent.results
+
+    def requests_of(self, host: str) -> ResultRequests:
+        """Return the handler for the requests of a host's workers."""
+        return _Requests(self, host)
+
+    def is_shared(self, path: Path) -> bool:
+        """Return whether a file that the run wrote is available to the hosts that need it."""
+        offers = [offered[path] for offered in list(self._offered.values()) if path in offered]
+        return bool(offers or path in self.fetched) and all(offer.is_placed for offer in offers)
+
+    def settle(self, *, insists: bool = False, offers: bool = True) -> None:
+        """Exchange all files, if a host has announced new writes or if `insists` is true.
+
+        Args:
+            offers: whether the remote hosts still need the other hosts' files.
+        """
+        with self._lock:
+            if self.is_due or insists:
+                self.is_due = self._exchange(lambda _: True, offers=offers)
+
+    def announce(self) -> None:
+        """Note that a host has new writes. The lock keeps a running exchange from missing them."""
+        with self._lock:
+            self.is_due = True
+
+    def look_up(self, host: str, there: str, *, lists: bool) -> None:
+        """Exchange only the file at a worker's path, or the files directly in that directory.
+
+        The other files can wait, because the worker's host may be about to write them too.
+        """
+        path = self._here(host, there)
+        with self._lock:
+            self._exchange(lambda one: path == one or (lists and path == one.parent))
+            writes = (one for one, writers in self.ledger.files.items() if writers.keys() - {host})
+            below = [one for one in writes if path in one.parents]
+            steps = {path / one.relative_to(path).parts[0] for one in below if one.parent != path}
+            for folder in {path, *(steps if lists else ())} if below else ():
+                self._show_folder(host, folder, below)
+
+    def download(self, host: str, there: str) -> None:
+        """Send a remote host the contents of the file for which it has a placeholder."""
+        path = self._here(host, there)
+        with self._lock:
+            offer = self._offered[host].get(path)
+            if offer and identity(offer.entry) != identity(entry_at(path.parent, path.name)):
+                self._exchange(path.__eq__)
+                offer = self._offered[host].get(path)
+            if offer and offer.is_placed and not offer.is_sent:
+                transfer.upload(self.agent(host), path, offer.entry, offer.there)
+                self._offered[host][path] = offer._replace(is_sent=True)
+
+    def make_folder(self, host: str, there: str) -> bool:
+        """Create a directory on a remote host if the local host has it. Return whether we did."""
+        path = self._here(host, there)
+        is_allowed = host != LOCAL and not (self.is_no_copy(path) or ledger.is_refused(path))
+        if is_allowed and os.path.isdir(path):  # noqa: PTH112
+            self.agent(host).offer({}, [there])
+            return True
+        return False
+
+    def pull(self) -> None:
+        """Update the ledger with the new records of all hosts that are still reachable."""
+        with self._lock, ThreadPoolExecutor() as pool:
+            asked = {name: pool.submit(self.agent(name).news) for name in self._hosts.answering}
+            for name, answer in asked.items():
+                host = name if name in self.names else LOCAL
+                for write in () if answer.exception() else answer.result():
+                    if write.action is Action.RESOLVES:
+                        self._typed[host][Path(write.path)] = Path(write.source)
+                    else:
+                        self.ledger.hear(host, write, partial(self._here, host))
+                    if host == LOCAL and write.action is Action.MOVES:
+                        self._follow_move(Path(write.source), Path(write.path))
+
+    def tops(self, host: str) -> dict[Path, str]:
+        """Return the directories that we share with a remote host, with their paths there."""
+        found: dict[Path, str] = {}
+        for top, there in self.ledger.shared(host).items():
+            if (host, top) not in self._is_separate:
+                is_private = ledger.is_of_library(top) and top not in self.ledger.outputs[LOCAL]
+                is_allowed = not (is_private or self.is_no_copy(top) or ledger.is_refused(top))
+                self._is_separate[host, top] = is_allowed and self.has_own_disk(host, top, there)
+            found |= {top: there} if self._is_separate[host, top] else {}
+        return found
+
+    def has_own_disk(self, host: str, folder: Path, there: str) -> bool:
+        """Return whether a host's directory is separate from a local one, which may not exist."""
+        existing = nearest_folder(folder / OURS)
+        levels = [os.pardir] * len(folder.relative_to(existing).parts)
+        above = os.path.normpath(Path(there, *levels))
+        return transfer.has_own_disk(self.agent(host), existing, above)
+
+    def was_deleted(self, path: Path) -> bool:
+        """Return whether a local worker has deleted or renamed a directory above `path`."""
+        folders = (folder for folder in path.parents if (LOCAL, folder) in self.ledger.removed)
+        return not all(map(os.path.lexists, folders))
+
+    def keep(self, file: Path, host: str, path: Path) -> Path:
+        """Move `file` to the backup directory, as the version of `path` that a host had."""
+        name = path.relative_to(Path.cwd() if path.is_relative_to(Path.cwd()) else path.anchor)
+        with self._aside_lock:
+            return self.aside.keep(file, f"{label_of(host)}/{name}")
+
+    def _here(self, host: str, there: str) -> Path:
+        """Translate a host's resolved path to the resolved path on the local host."""
+        if host == LOCAL:
+            return Path(there)
+        path, typed = Path(there), self._typed[host]
+        if top := next(filter(typed.__contains__, (path, *path.parents)), None):
+            path = typed[top] / path.relative_to(top)
+        return Path(os.path.realpath(self.names[host].here(str(path))))
+
+    def _exchange(self, wanted: Wanted, *, offers: bool = True) -> bool:
+        """Exchange the wanted files, and return whether any of them is still being written."""
+        self.pull()
+        has_open = False
+        hosts = [host for host in self._hosts.answering if host in self.names]
+        for step in (self._fetch, self._offer)[: 1 + offers]:
+            for host in hosts:
+                # A lost host stops the workers, and is reported elsewhere.
+                with suppress(ClosedError, StalledError):
+                    if tops := self.tops(host):
+                        has_open |= step(host, tops, wanted)
+        return has_open
+
+    def _covered(self, tops: dict[Path, str], wanted: Wanted) -> Wanted:
+        """Return a test for whether a wanted file is in a part of `tops` that may be exchanged."""
+
+        @cache
+        def allows(folder: Path) -> bool:
+            if (top := top_of(folder / OURS, tops)) is None or ledger.is_refused(folder):
+                return False
+            return top == folder or allows(folder.parent)
+
+        return lambda path: wanted(path) and allows(path.parent) and not self.is_no_copy(path)
+
+    def _fetch(self, host: str, tops: dict[Path, str], wanted: Wanted) -> bool:
+        covers = self._covered(tops, wanted)
+        files = {path: one for path, one in self.ledger.only_by(host).items() if covers(path)}
+        states = self.agent(host).states([one.there for one in files.values()]) if files else []
+        ready = [
+            (path, files[path], state.entry)
+            for path, state in zip(files, states, strict=True)
+            if state and _is_ready(state) and self._is_needed(path, files[path], state.entry)
+        ]
+        with ThreadPoolExecutor(transfer.THREADS) as pool:
+            problems = [pool.submit(self._place, host, *one) for one in ready]
+        self._apply_deletions(host, tops, wanted)
+        for (path, written, theirs), problem in zip(ready, problems, strict=True):
+            if not isinstance(error := problem.exception(), OSError):
+                problem.result()
+            # If the file has changed or is gone, the next exchange deals with it.
+            elif self.agent(host).states([written.there]) == [State(theirs, is_open=False)]:
+                raise OSError(errno.EIO, f"could not copy {path} from {host} ({error.strerror})")
+        return any(state and state.is_open for state in states)
+
+    def _is_needed(self, path: Path, written: Written, theirs: Entry) -> bool:
+        """Return whether a remote worker's file is new and may take its place on the local host."""
+        ours, known = entry_at(path.parent, path.name), self.fetched.get(path)
+        if known and identity(known.theirs) == identity(theirs):
+            return False
+        if ours is None:
+            return not self.was_deleted(path)
+        if known and identity(known.ours) == identity(ours):
+            return True
+        # Only a complete file replaces one that predates the run. A newer file has another writer.
+        if (path, theirs) in self._identical:
+            return False
+        is_old = ours.ctime_ns < self.begun_ns and not (is_same(ours, theirs) or ours.type)
+        return is_old and written.action in (Action.REPLACES, Action.MOVES)
+
+    def _place(self, host: str, path: Path, written: Written, theirs: Entry) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        agent = self.agent(host)
+        if path not in self.fetched and transfer.is_identical(agent, written.there, theirs, path):
+            self._identical.add((path, theirs))  # The host has downloaded what we already had.
+            return
+        with transfer.downloaded(agent, written.there, theirs, path.parent) as file:
+            if not self._is_needed(path, written, theirs):
+                return
+            if path not in self.fetched and os.path.lexists(path):
+                hard_link_or_copy(path, old := file.with_suffix(".old"))
+                self.replaced[path] = self.keep(old, "localhost", path)
+            file.replace(path)
+        self.fetched[path] = Fetched(host, written.there, theirs, entry_at(path.parent, path.name))
+
+    def _apply_deletions(self, host: str, tops: dict[Path, str], wanted: Wanted) -> None:
+        """Delete the other copy of each fetched file that one of the two hosts has deleted."""
+        own = {path: one for path, one in self.fetched.items() if one.host == host and wanted(path)}
+        gone = {path: one for path, one in own.items() if not os.path.lexists(path)}
+        if gone:
+            files = {one.there: one.theirs for one in gone.values()}
+            self.agent(host).remove(files, list(tops.values()))
+        for path, one in own.items():
+            is_reported = any((host, p) in self.ledger.removed for p in (path, *path.parents))
+            is_unchanged = identity(one.ours) == identity(entry_at(path.parent, path.name))
+            # A file that vanishes without a report, as in a reboot, stays on the local host.
+            if is_reported and is_unchanged and not self.agent(host).sees(one.there):
+                path.unlink()
+                remove_empty_parents(path, list(tops))
+                gone[path] = one
+        for path in gone:
+            del self.fetched[path]
+
+    def _follow_move(self, old: Path, new: Path) -> None:
+        """Offer the fetched files under their new names after a local worker has renamed them."""
+        for path in [path for path in self.fetched if path.is_relative_to(old)]:
+            moved = new / path.relative_to(old)
+            self.ledger.files[moved][LOCAL] = Written(str(moved), Action.REPLACES)
+
+    def _offer(self, host: str, tops: dict[Path, str], wanted: Wanted) -> bool:
+        offered, covers = self._offered[host], self._covered(tops, wanted)
+        known = {*self.ledger.only_by(LOCAL), *self.fetched, *offered}
+        states = {path: self._state_for(host, path) for path in filter(covers, known)}
+        changes: dict[Path, Entry | None] = {}
+        for path, state in states.items():
+            entry = state.entry if state and _is_ready(state) else None
+            if identity(entry) != identity(offered[path].entry if path in offered else None):
+                changes[path] = None if privacy.why_never_copied(path) else entry
+        changes = {path: entry for path, entry in changes.items() if entry or path in offered}
+        names = {path: _there(path, tops) for path in changes}
+        asked = {names[path]: entry for path, entry in changes.items()}
+        placed = set(self.agent(host).offer(asked, []) if asked else ())
+        gone = [path for path, entry in changes.items() if entry is None]
+        emptied = {names[path]: offered[path].entry for path in gone if not path.parent.exists()}
+        if emptied:
+            # The Trainer would mistake an empty directory for a checkpoint.
+            self.agent(host).remove(emptied, list(tops.values()))
+        for path, entry in changes.items():
+            offered.pop(path, None)
+            if entry:
+                offered[path] = Offered(names[path], entry, names[path] in placed)
+        return any(state and state.is_open for state in states.values())
+
+    def _state_for(self, host: str, path: Path) -> State | None:
+        """Inspect a local file, or return None unless another host has written all of it."""
+        writers, state = self.ledger.files.get(path, {}), state_of(path, self.begun_ns)
+        action = writers[LOCAL].action if LOCAL in writers else Action.REPLACES
+        if state is None or host in writers or action is Action.EDITS:
+            return None
+        if LOCAL not in writers:
+            known = self.fetched.get(path)
+            return state if known and identity(known.ours) == identity(state.entry) else None
+        return None if action is Action.MOVES and state.entry.mtime_ns < self.begun_ns else state
+
+    def _show_folder(self, host: str, folder: Path, files: list[Path]) -> None:
+        """Create a directory on a host if another host has written one of `files` below it."""
+        files = [path for path in files if folder in path.parents]
+        for other in filter(self.names.__contains__, self._hosts.answering):
+            covers = self._covered(tops := self.tops(other), lambda _: True)
+            if host == LOCAL and not self.was_deleted(folder / OURS):
+                if any(covers(path) and other in self.ledger.files[path] for path in files):
+                    folder.mkdir(parents=True, exist_ok=True)
+            elif host == other and covers(folder / OURS) and self._has_offers(host, files):
+                self.agent(host).offer({}, [os.path.dirname(_there(folder / OURS, tops))])  # noqa: PTH120
+
+    def _has_offers(self, host: str, files: list[Path]) -> bool:
+        return any(self._state_for(host, p) and not privacy.why_never_copied(p) for p in files)
+
+
+class _Requests(ResultRequests):
+    """Handles the requests of one host's workers."""
+
+    def __init__(self, exchange: Exchange, host: str) -> None:
+        self._exchange, self._host = exchange, host
+
+    def announce_results(self) -> None:
+        self._exchange.announce()
+
+    def look_up_result(self, path: str, lists: bool) -> None:
+        self._exchange.look_up(self._host, path, lists=lists)
+
+    def download_result(self, path: str) -> None:
+        try:
+            self._exchange.download(self._host, path)
+        except OSError as error:
+            problem = f"could not fetch {path} from the host that launched the run: {error}"
+            raise OSError(errno.EIO, problem) from None
+
+    def make_result_folder(self, path: str) -> bool:
+        return self._exchange.make_folder(self._host, path)
+
+
+def _is_ready(state: State) -> bool:
+    return not state.is_open or state.entry.size <= _MOST_OPEN_BYTES
+
+
+def _there(path: Path, tops: dict[Path, str]) -> str:
+    top = top_of(path, tops)
+    assert top is not None
+    return str(tops[top] / path.relative_to(top))

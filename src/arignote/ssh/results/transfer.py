@@ -1,0 +1,68 @@
+"""Copy single result files between the local host and a remote host's agent."""
+
+from __future__ import annotations
+
+import errno
+import os
+import tempfile
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from arignote.ssh.disk.listing import OURS, Entry, entry_at
+from arignote.ssh.disk.staging import digest_at
+from arignote.ssh.protocol.results import CHUNK_BYTES, Results
+
+THREADS = 8
+"""How many files to transfer at once, so that small files do not each wait for a round trip."""
+
+
+@contextmanager
+def downloaded(
+    agent: Results,
+    there: str,
+    entry: Entry,
+    folder: Path,
+    count: Callable[[int], None] = lambda _: None,
+) -> Iterator[Path]:
+    """Download a remote file to a temporary path in `folder`, from which the caller moves it.
+
+    Args:
+        count: called with the size of each chunk.
+    """
+    path = folder / f"{OURS}-{uuid.uuid4().hex}"
+    try:
+        with path.open("xb") as file:
+            while (offset := file.tell()) < entry.size:
+                if not (data := agent.read(there, offset)[: entry.size - offset]):
+                    raise OSError(errno.EIO, "the file was truncated during the transfer")
+                count(file.write(data))
+        path.chmod(entry.mode & 0o777)
+        os.utime(path, ns=(entry.mtime_ns, entry.mtime_ns))
+        yield path
+    finally:
+        path.unlink(missing_ok=True)
+
+
+def upload(agent: Results, path: Path, entry: Entry, there: str) -> None:
+    """Send a local file to the placeholder that was created for its `entry` at `there`."""
+    with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
+        for offset in range(0, entry.size or 1, CHUNK_BYTES):
+            if len(data := file.read(size := min(CHUNK_BYTES, entry.size - offset))) < size:
+                raise OSError(errno.EIO, f"{path} was truncated during the transfer")
+            agent.fill(there, offset, data)
+
+
+def is_identical(agent: Results, there: str, entry: Entry, path: Path) -> bool:
+    """Return whether the local file at `path` has the same contents as a remote file."""
+    ours = entry_at(path.parent, path.name)
+    is_alike = ours is not None and (ours.type, ours.size) == (entry.type, entry.size)
+    return is_alike and "" != digest_at(path) == agent.digest(there)
+
+
+def has_own_disk(agent: Results, folder: Path, there: str) -> bool:
+    """Return whether a host's directory `there` is known to be separate from the local `folder`."""
+    with suppress(OSError), tempfile.NamedTemporaryFile(dir=folder, prefix=f"{OURS}-") as file:
+        return not agent.sees(f"{there}/{Path(file.name).name}")
+    return False

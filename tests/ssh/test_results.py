@@ -1,0 +1,248 @@
+"""Results that workers write outside the synced directories reach the local host."""
+
+import pytest
+
+from arignote.ssh.results.ledger import LOCAL, Ledger
+from arignote.ssh.worker.results import Action, Write
+
+OUT = "out = Path.home() / 'results'\n"
+TRAINER = """
+from arignote.ssh.worker.paths import paths
+from arignote.ssh.worker.results import Action
+paths().results.record(Action.SAVES_IN, str(out))
+"""
+"""What the patch of `Trainer.train` does."""
+
+
+@pytest.fixture
+def local(site, homes):
+    return site.homes / "shared"
+
+
+def remote(site, folder="results"):
+    return site.files(site.homes / "b" / folder)
+
+
+def aside(site):
+    return {path.rpartition("/")[2]: text for path, text in site.files().items() if "aside" in path}
+
+
+@pytest.mark.parametrize("out", [OUT, "out = Path('../results')\n"], ids=["home", "relative"])
+@pytest.mark.parametrize("hosts", ["localhost,me@b", "me@b,localhost,me@c"])
+def test_all_workers_see_all_files_after_a_barrier(site, local, out, hosts):
+    script = """
+size = int(os.environ["ARIGNOTE_WORKERS"])
+for epoch in "12":
+    write(out / f"part{rank}", epoch * (rank + 1))
+    barrier()
+    found = sorted(entry.path for entry in os.scandir(out) if entry.is_file())
+    assert [Path(path).read_text() for path in found] == [epoch * (r + 1) for r in range(size)]
+    barrier()
+"""
+    _, err = site.run(out + script, hosts=hosts)
+    folder = local / "results" if out == OUT else site.project.parent / "results"
+    assert site.files(folder) == {f"part{r}": "2" * (r + 1) for r in range(hosts.count(",") + 1)}
+    assert not aside(site) and "retrieved" in err
+    assert not [path for path in (site.homes / "b").rglob("part*") if path.is_symlink()]
+    assert not list(site.homes.glob("b/.cache/arignote/links-*"))
+
+
+def test_a_lookup_finds_a_file_without_a_barrier(site, local):
+    script = """
+write(out / f"part{rank}", str(rank)), write(out / f"of{'ab'[rank]}/deep/x", str(rank))
+meet("written")
+assert (out / f"part{1 - rank}").read_text() == str(1 - rank)
+assert sorted(path.read_text() for path in out.rglob("x")) == ["0", "1"]
+meet("read")
+"""
+    site.run(OUT + script)
+
+
+def test_rank_0_creates_the_directory_and_each_rank_has_a_subdirectory(site, local):
+    script = """
+rank or out.mkdir()
+barrier()
+os.mkdir(out / f"rank{rank}"), (out / f"rank{rank}/x").write_text(str(rank))
+barrier()
+assert [(out / f"rank{r}/x").read_text() for r in (0, 1)] == ["0", "1"]
+"""
+    site.run(OUT + script)
+
+
+@pytest.mark.parametrize("host", ["shared", "b"])
+def test_the_directory_may_be_a_symlink_on_one_host(site, local, host):
+    (
+        (site.homes / host / "large disk").mkdir(),
+        (site.homes / host / "results").symlink_to("large disk"),
+    )
+    script = """
+write(out / f"run/part{rank}", str(rank)), barrier()
+assert (out / f"run/part{1 - rank}").read_text() == str(1 - rank)
+"""
+    site.run(OUT + script)
+    assert not aside(site)
+
+
+def test_old_secret_and_unread_files_are_not_sent(site, local, homes):
+    (local / "results").mkdir()
+    (local / "results/old").write_text("PRIVATE"), (local / "results/history").write_text("PRIVATE")
+    script = """
+write(out / f"part{rank}")
+if not rank:
+    os.utime(out / "old"), write(out / ".env", "PRI" + "VATE"), write(out / "large", "UN" + "READ")
+    with open(out / "history", "a") as file:
+        file.write("more")
+barrier()
+if rank:
+    import posix
+    assert sorted(posix.listdir(out)) == ["large", "part0", "part1"]
+    assert not posix.access(out / "large", os.F_OK) and os.path.getsize(out / "large") == 6
+"""
+    site.run(OUT + script)
+    assert b"PRIVATE" not in site.traces_on() and remote(site) == {"part1": ""}
+
+
+def test_a_file_that_both_hosts_write_stays_on_each_host(site, local):
+    script = """
+rank or meet("unpacked")
+for name in "abc":
+    os.path.exists(out / "sub"), write(out / name, str(rank))
+rank and meet("unpacked")
+barrier()
+assert (out / "c").read_text() == str(rank)
+"""
+    _, err = site.run(OUT + script)
+    assert site.files(local / "results") == dict.fromkeys("abc", "0")
+    assert remote(site) == dict.fromkeys("abc", "1") and not aside(site) and "retrieved" not in err
+
+
+def test_the_hosts_own_file_is_never_replaced(site, local, homes):
+    homes("b", "results/part0")
+    site.run(OUT + "write(out / f'part{rank}', 'new'), barrier()")
+    assert remote(site) == {"part0": "b", "part1": "new"}
+
+
+@pytest.mark.parametrize("code", [0, 1])
+def test_an_old_result_is_replaced_but_an_appended_file_is_not(site, local, homes, code):
+    homes("shared", "results/part1", "results/table", "results/vocabulary")
+    script = f"""
+write(out / f"part{{rank}}", "new")
+if rank:
+    write(out / "vocabulary", "rebuilt")
+    with open(out / "table", "a") as file:
+        file.write("row")
+barrier(), meet("done"), sys.exit({code})
+"""
+    site.run(OUT + script, code=code)
+    files = {"part0": "new", "part1": "new", "table": "shared", "vocabulary": "rebuilt"}
+    assert site.files(local / "results") == files
+    backups = dict.fromkeys(["vocabulary", "part1"][: 1 + code], "shared")
+    assert aside(site) == {"table": "row", **backups}
+
+
+def test_renames_and_deletions_apply_to_both_hosts(site, local):
+    script = """
+for step in "12":
+    write(out / f"tmp-{step}/{rank}.tmp", step)
+    barrier()
+    os.replace(out / f"tmp-{step}/{rank}.tmp", out / f"tmp-{step}/{rank}")
+    barrier()
+    if not rank:
+        os.rename(out / f"tmp-{step}", out / f"checkpoint-{step}")
+        step == "2" and shutil.rmtree(out / "checkpoint-1")
+    barrier()
+    assert os.listdir(out) == [f"checkpoint-{step}"], os.listdir(out)
+    assert [(out / f"checkpoint-{step}/{r}").read_text() for r in (0, 1)] == [step, step]
+    barrier()
+"""
+    site.run(OUT + TRAINER + script)
+    assert site.files(local / "results") == {"checkpoint-2/0": "2", "checkpoint-2/1": "2"}
+    assert not remote(site) and not aside(site)
+
+
+def test_a_restart_finds_the_trainers_checkpoint_and_no_part_stays_behind(site, local):
+    script = """
+if not start:
+    write(out / f"checkpoint-1/{rank}", str(rank)), meet("saved")
+    os.kill(os.getpid(), signal.SIGKILL) if rank else time.sleep(3600)
+assert [(out / f"checkpoint-1/{r}").read_text() for r in (0, 1)] == ["0", "1"]
+barrier(), write(out / f"checkpoint-1/{rank}", "again")
+"""
+    site.run(OUT + TRAINER + script, "--restarts=1")
+    assert site.files(local / "results") == {f"checkpoint-1/{r}": "again" for r in (0, 1)}
+    assert not list((site.homes / "b").glob("results/*"))
+
+
+@pytest.mark.parametrize("folder", ["", "only remote", "results/link"])
+def test_a_remote_worker_cannot_choose_a_local_directory(site, local, homes, folder):
+    homes("shared", "elsewhere/part1", "only remote/part1", "part1")
+    (local / "results").mkdir(), (local / "results/link").symlink_to("../elsewhere")
+    before = site.files(local)
+    script = f"""
+write(out / "same"), write(Path.home() / "same")
+rank and write(Path.home() / {folder!r} / "part1", "new")
+barrier()
+"""
+    _, err = site.run(OUT + script)
+    assert {path: site.files(local)[path] for path in before} == before
+    assert aside(site) == {"part1": "new"} and "was saved in .arignote/aside" in err
+
+
+@pytest.mark.parametrize("folder", [".cache/lib", ".keras", "tagged", "own"])
+def test_caches_and_no_copy_paths_are_left_alone(site, local, homes, folder):
+    homes("shared", "tagged/CACHEDIR.TAG")
+    script = f"write(Path.home() / '{folder}' / f'part{{rank}}'), barrier()"
+    _, err = site.run(script, "--no-copy=~/own")
+    assert not (local / folder / "part1").exists() and not aside(site) and "part1" not in err
+
+
+@pytest.mark.parametrize("more", ["", "write(out / 'same')\n"], ids=["remote", "shared"])
+def test_a_download_that_the_local_host_has_is_no_result(site, local, homes, more):
+    homes("shared", "results/weights.pt")
+    _, err = site.run(OUT + more + "rank and write(out / 'weights.pt', 'shared')")
+    assert not aside(site) and "retrieved" not in err
+
+
+def test_a_file_that_native_code_wrote_is_only_backed_up(site, local):
+    script = """
+import posix
+write(out / f"part{rank}")
+rank and posix.write(posix.open(out / "native", os.O_CREAT | os.O_WRONLY), b"data")
+"""
+    site.run(OUT + script)
+    assert aside(site) == {"native": "data"} and not (local / "results/native").exists()
+
+
+def test_the_run_fails_if_a_result_stays_on_the_remote_host(site, local):
+    site.customize("""
+def pread(file, size, offset, real=os.pread):
+    if os.readlink(f"/proc/self/fd/{file}").endswith("part1"):
+        raise OSError(5, "Input/output error")
+    return real(file, size, offset)
+os.pread = pread
+""")
+    _, err = site.run(OUT + "write(out / f'part{rank}', 'x')", code=1)
+    assert f"could not copy {site.homes}/b/results/part1 from me@b" in err
+
+
+def test_a_shared_file_system_is_left_alone(site):
+    out = site.project.parent / "results"
+    _, err = site.run(f"out = Path({str(out)!r})\n{TRAINER}write(out / str(rank)), barrier()")
+    assert site.files(out).keys() == {"0", "1"} and not aside(site) and "retrieved" not in err
+
+
+@pytest.mark.parametrize("here", [True, False], ids=["on both", "on b"])
+def test_an_output_argument_is_synced_although_the_host_has_files_there(site, local, homes, here):
+    for host in ("b", "shared")[: 1 + here]:
+        homes(host, "results/notes")
+    script = "rank and write(Path(sys.argv[2]).expanduser() / 'notes', 'new')"
+    site.run(script, arguments=["--output_dir", "~/results"])
+    assert site.files(local / "results") == {"notes": "new"} and remote(site) == {"notes": "b"}
+
+
+def test_only_directories_that_are_named_after_the_ranks_count_as_one(tmp_path):
+    ledger = Ledger()
+    for host, rank, names in ((LOCAL, 0, ["gpu0", "run3"]), ("b", 1, ["gpu1", "run4"])):
+        for name in names:
+            ledger.hear(host, Write(Action.REPLACES, f"/out/{name}/x", rank), type(tmp_path))
+    assert sorted(ledger.shared("b").values()) == ["/out/gpu0", "/out/gpu1"]
