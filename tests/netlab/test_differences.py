@@ -48,35 +48,24 @@ def read(path):
     return os.path.isfile(path) and Path(path).read_text()
 os.makedirs("../shards", exist_ok=True), os.makedirs(torch.hub.get_dir() + "/checkpoints", exist_ok=True)
 os.path.exists("{HOME}/fixed") and os.makedirs("{HOME}/fixed", exist_ok=True)
-out = Path(os.path.expanduser(Path("out.txt").read_text()))
-meeting = gathered(tempfile.mkdtemp(dir=None if out.is_absolute() else "."))[0]
-os.makedirs(meeting, exist_ok=True), Path(meeting, f"part{{rank}}").touch()
-rank or (out.mkdir(), torch.save(1, out / "best.pt"))
-dist.barrier()
 seen = dict(
     relative=read("../sets/my digits/a.txt"), absolute=read("{HOME}/fixed/words.txt"),
     cached=read(Path.home() / "{cached}"), listed=glob.glob("../shards/*"),
     compiled=subprocess.getoutput("cat ../shards/1.tar ~/{cached}"),
-    best=(out / "best.pt").exists(), parts=os.listdir(meeting), zone=time.strftime("%z"),
+    zone=time.strftime("%z"),
 )
 {TRAIN}"""  # noqa: E501
-    write(lab.project, {"out.txt": "~/results"})
     lab(f"note first {RUN} train.py", script)
-    log = lab.log("first")
-    assert str(["relative", "absolute", "cached", "listed", "compiled", "best", "parts"]) in log
-    remedies = re.findall(
-        r"^arignote: b is missing .*\. Add (--copy .*) to upload it\.$", log, re.MULTILINE
-    )
-    expected = [cached, "fixed", "sets", "shards"]
-    assert sorted(remedies) == [f"--copy ~/{path}" for path in expected], log
-    written = re.findall(r"cannot see \S+/(best|part).* to the working directory", log)
-    assert sorted(written) == ["best", "part"], log
+    log = lab.log("first", code=2)
+    remedies = re.search("Add (.*) to upload", log)[1]
+    expected = [cached, "fixed", "sets/my digits", "shards"]
+    assert shlex.split(remedies)[1::2] == [f"~/{path}" for path in expected], log
+    assert "differing:" not in log
     assert not list((lab.top / "disk1").rglob("*.tar"))
 
-    write(lab.project, {"out.txt": "results"})
-    lab(f"note second {RUN} {' '.join(remedies)} train.py", script)
+    lab(f"note second {RUN} {remedies} train.py", script)
     log = lab.log("second")
-    assert "differing: []" in log and "missing" not in log and "cannot see" not in log
+    assert "differing: []" in log and "missing" not in log
     left = list((lab.top / "disk1").rglob("*"))
     assert not [path for path in left if path.is_symlink() or path.name == "diary"]
 

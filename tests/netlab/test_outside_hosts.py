@@ -65,10 +65,10 @@ def test_the_advice_for_a_path_in_our_home_works_under_another_user_name(lab):
     (lab.top / "shared").mkdir()
     (lab.top / "shared/read.py").write_text(f"open('{HOME}/data/x').close()")
     # If we may copy, the advice is --copy.
-    run = f"{RUN} --set launch.copy_gb=0 read.py"
+    run = f"{RUN} --set launch.copy_gb=0 read.py {HOME}/data"
     lab(f"cd $TOP/shared; note first {run}")
     [(copy, as_root)] = re.findall(
-        r"Run `(.*)` \(after running `(.*)` on b\) to copy it", lab.log("first", code=1)
+        r"run `(.*)` \(after running `(.*)` on b\) to copy it", lab.log("first", code=1)
     )
     as_root = shlex.quote(f"USER={GUEST}; {as_root.replace('sudo ', '')}")
     # rsync cannot get past a login script that prints.

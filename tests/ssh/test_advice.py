@@ -14,7 +14,7 @@ import pytest
 from limits import WAIT_SECONDS
 
 READS = "print('read', rank, (Path.home() / 'corpus/a').read_text())"
-QUESTION = "me@b is missing ~/corpus (1 file, 6 B). Copy it and restart? [y/N] "
+QUESTION = "Copy ~/corpus (1 file, 6 B) to the remote hosts and restart? [y/N] "
 
 
 @contextmanager
@@ -50,9 +50,7 @@ def at_terminal(site, script, *options, typed_before=b"", is_foreground=True, **
 def test_a_yes_starts_again_with_the_copy(site, homes):
     homes("shared", "corpus/a")
     with at_terminal(site, READS) as (run, shown, keys):
-        assert shown("[y/N] ").endswith(
-            f"Add --copy ~/corpus to send what it needs.\narignote: {QUESTION}"
-        )
+        assert shown("[y/N] ").endswith(f"add --no-copy ~/corpus.\narignote: {QUESTION}")
         assert not list((site.homes / "b").rglob("a"))
         os.write(keys, b"y\n")
         rest = shown()
@@ -75,9 +73,7 @@ if "run" in sys.orig_argv:
         text = shown("[y/N] ")
         answer and os.write(keys, answer)
         text += shown()
-    assert (
-        run.returncode == 1 and text.count(QUESTION) == text.count("some of your local files") == 1
-    )
+    assert run.returncode == 1 and text.count(QUESTION) == text.count("is missing") == 1
     assert not list((site.homes / "b").rglob("a"))
 
 
@@ -86,8 +82,20 @@ def test_nobody_is_asked(site, homes, has_stepped):
     homes("shared", "corpus/a")
     script = "write(f\"{os.environ['ARIGNOTE_CONTROL']}/stepped\")\n" * has_stepped + READS
     with at_terminal(site, script, is_foreground=has_stepped) as (run, shown, _):
-        assert shown().endswith("Add --copy ~/corpus to send what it needs.\n")
+        assert shown().endswith("add --no-copy ~/corpus.\n")
     assert run.returncode == 1
+
+
+def test_a_remote_host_alone_cannot_choose_what_is_offered(site, homes):
+    homes("shared", "corpus/a", "diary/2026")
+    # The script does not spell out the path, and no local worker uses it.
+    script = "rank and (Path.home() / 'yraid'[::-1] / str(2026)).exists()\n"
+    with at_terminal(site, script) as (run, shown, _):
+        text = shown("[y/N] ")
+    assert run.returncode == 2 and "Add --copy ~/diary to" in text and "[y/N]" not in text
+    with at_terminal(site, script + READS) as (run, shown, keys):
+        assert shown("[y/N] ").endswith(f"arignote: {QUESTION}")
+        os.write(keys, b"n\n"), shown()
 
 
 def test_the_first_step_leaves_its_mark(tmp_path):
@@ -139,12 +147,10 @@ if not (Path.home() / ".cache/huggingface/hub/models--a--large").exists():
         os.write(keys, b"y\n")
         rest = shown()
     assert line.endswith(
-        "me@b could not download the model a/large. Add --set launch.copy_gb=1 to upload your "
-        "local copy."
+        "me@b could not download the model a/large (20.0 kB). Add --set launch.copy_gb=1 to use "
+        "what the local host has on all hosts."
     )
-    assert (
-        "(2 files, 20.0 kB). Add --set launch.copy_gb=1 and" in question and run.returncode == 0
-    ), rest
+    assert "Add --set launch.copy_gb=1 and restart?" in question and run.returncode == 0, rest
 
 
 @pytest.mark.parametrize("looks", [True, False])
@@ -152,25 +158,3 @@ def test_a_worker_that_has_looked_for_git_gets_the_line_about_it(site, looks):
     (site.project / ".git").mkdir()
     script = f"{looks} and Path('.git').exists()\nrank and next(iter([]))"
     assert (".git directory, which is not copied to me@b" in site.run(script, code=1)[1]) == looks
-
-
-@pytest.mark.parametrize("misses", [True, False])
-def test_a_run_that_has_missed_a_file_keeps_what_it_overwrites(site, homes, misses):
-    homes("shared", "state")
-    for name in "01":
-        (site.project / name).write_text(f"good weights {name}")
-    script = f"""
-{misses} and (Path.home() / "state").exists()
-while not Path(os.environ["HOMES"], "told").exists():
-    time.sleep(0.05)
-write(str(rank), "begun anew")
-"""
-    with site.start(script) as run:
-        try:
-            assert not misses or any("me@b is missing ~/state" in line for line in run.stderr)
-        finally:
-            (site.homes / "told").touch()
-        _, err = run.communicate()
-    kept = {text for path, text in site.files().items() if path.startswith("aside/")}
-    assert kept == ({"good weights 0", "good weights 1"} if misses else set())
-    assert run.returncode == 0 and ("overwrote 0, 1" in err) == misses

@@ -32,39 +32,11 @@ all(found) or sys.exit("no data")
 write(f"seen{rank}", str([file.name + file.read_text() for file in folder.iterdir()]))
 """
     _, err = site.run(script, code=1)
-    assert err.count("which exists on") == 1 and not list((site.homes / "b").rglob("x"))
-    assert (
-        "me@b is missing ~/sets/a/x, which exists on the local host. Add --copy ~/sets to upload "
-        "it.\n" in err
-    )
-    assert err.endswith(
-        "me@b is missing some of your local files. Add --copy ~/sets to send what it needs.\n"
-    )
+    assert err.count("is missing") == 1 and not list((site.homes / "b").rglob("x"))
+    assert "me@b is missing ~/sets/a/x (and 1 more in ~/sets/a). Add --copy ~/sets/a to" in err
     assert warnings_in(site.run(script, "--copy=~/sets/a")[1]) == []
     assert site.files()["seen0"] == site.files()["seen1"]
     assert not (site.homes / "b/sets").exists() and not list(site.homes.rglob("links-*"))
-
-
-@pytest.mark.parametrize(
-    ("missed", "advised"),
-    [
-        ("datasets/boxes/images/train", "datasets/boxes"),
-        (".cache/chat/tokenizer/words", ".cache/chat"),
-        (".cache/torch/hub/checkpoints/net.pth", ".cache/torch/hub/checkpoints/net.pth"),
-        ("Documents/thesis/models/a", "Documents/thesis"),
-        ("Documents/words", "Documents/words"),
-        ("on both/new/deep/x", "'on both/new'"),
-        ("large/small/x", "large/small"),
-    ],
-)
-def test_the_last_line_names_the_highest_folder_that_may_be_copied(site, homes, missed, advised):
-    homes("shared", missed, "large/other"), homes("b", "on both/old")
-    (site.homes / "shared/large/other").write_bytes(bytes(200_000))
-    script = (
-        f"os.makedirs((path := Path.home() / {missed!r}).parent, exist_ok=True), path.read_text()"
-    )
-    _, err = site.run(script, "--set=launch.copy_gb=0.0001", code=1)
-    assert err.endswith(f"Add --copy ~/{advised} to send what it needs.\n"), err
 
 
 @pytest.mark.parametrize(("name", "can_share"), [("a___pairs", True), ("json", False)])
@@ -78,29 +50,6 @@ if rank:
     assert "is missing cache-1.arrow" in line and ("HF_DATASETS_CACHE=$PWD/" in line) == can_share
 
 
-def test_only_what_a_worker_needs_of_another_host_is_named(site, homes):
-    homes("shared", "code/module.py", ".config/tool/settings", ".triton/cache/a", "made/x")
-    homes("b", "old/best.pt", "stale/last.pt")
-    script = """
-os.chdir(Path.home())
-for path in ("code/module.py", ".config/tool/settings", ".triton/cache/a", "nowhere", "stale/last.pt"):
-    os.path.exists(path)
-os.makedirs("made/deep"), os.listdir(), write(f"unread/{rank}")
-write(shared := Path(os.environ["HOMES"], f"shared disk/{rank}"))
-for turn in range(2):
-    turn == rank and not os.path.exists("own cache") and write("own cache")
-    barrier()
-rank or write("old/best.pt", "new")
-barrier()
-Path("old/best.pt").read_text(), Path("own cache").read_text(), os.listdir(shared.parent)
-"""  # noqa: E501
-    lines = [line.partition(". ")[0] for line in warnings_in(site.run(script)[1])]
-    assert lines == [
-        "me@b read an outdated version of ~/old/best.pt, which the local host wrote during the run",
-        "the local host is missing ~/stale/last.pt, which exists on me@b",
-    ]
-
-
 def test_an_equal_download_is_no_news_and_an_older_file_gives_way_to_the_copy(site, homes):
     homes("shared", "downloads/net", "teacher")
     (site.homes / "b/teacher").write_text("SHARED")
@@ -112,21 +61,6 @@ barrier(), net.read_text(), os.listdir(net.parent)
 """
     (line,) = warnings_in(site.run(script, "--copy=~/teacher")[1])
     assert "has its own files in" in line and (site.homes / "b/teacher").read_text() == "SHARED"
-
-
-def test_a_worker_that_polls_gets_its_line_during_the_run(site, homes):
-    script = """
-(flag := Path.home() / "ready").exists(), barrier()
-rank or flag.touch()
-while not (flag.exists() or Path(os.environ["HOMES"], "enough").exists()):
-    time.sleep(0.05)
-"""
-    with site.start(script) as process:
-        try:
-            assert any("me@b cannot see ~/ready" in line for line in process.stderr)
-        finally:
-            (site.homes / "enough").touch()
-        process.communicate()
 
 
 @pytest.mark.parametrize(

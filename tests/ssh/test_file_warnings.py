@@ -21,24 +21,6 @@ def test_backups_of_secrets_that_are_known_by_their_directory_are_withheld():
     assert privacy.secrets_in("/project/wandb", ["settings~", "other~"]) == {"settings~"}
 
 
-def test_an_outdated_remote_file_is_named_once_and_copy_fixes_it(site, homes):
-    homes("shared", "pets/a.csv", "pets/b.csv"), homes("b", "pets/a.csv", "pets/b.csv")
-    for host in ("shared", "b"):
-        (site.homes / host / "equal.csv").write_text("equal")
-    (site.project / "result").write_text("old")
-    script = """
-names = "pets/a.csv", "pets/b.csv", "equal.csv"
-write(f"seen{rank}", " ".join((Path.home() / name).read_text() for name in names))
-rank or write("result", "new")
-"""
-    _, err = site.run(script)
-    assert err.count("own copy of") == 1 and "own copy of ~/pets/a.csv" in err
-    assert "Add --copy ~/pets to use your version" in err
-    assert not [path for path in site.files() if path.startswith("aside")]
-    assert "own copy of" not in site.run(script, "--copy=~/pets")[1]
-    assert site.files()["seen1"] == "shared shared equal"
-
-
 def test_logs_that_several_shells_write_are_backed_up_without_a_warning(site):
     names = "train.log", "job.out", "result.txt"
     for name in names:

@@ -27,7 +27,7 @@ def last_line(site, script, *options, **given):
 
 
 def suggested_copies(line):
-    return shlex.split(re.search("Add (--copy .*?) to upload it", line)[1])
+    return shlex.split(re.search("Add (--copy .*?) to upload ", line)[1])
 
 
 def suggested_command(line):
@@ -48,7 +48,7 @@ def root(site):
 
 def test_both_fixes_for_an_import_from_the_parent_directory_work(site, root):
     line = last_line(site, FROM_PARENT, arguments=["--out", "../out"])
-    assert "me@b could not import layers, because" in line and f"uploads all of {root} " in line
+    assert "me@b could not import layers from " in line and f"uploads all of {root} " in line
     assert suggested_copies(line) == ["--copy", str(root / "layers")]
     site.run(FROM_PARENT, *suggested_copies(line))
 

@@ -214,7 +214,7 @@ def test_a_missing_neighbor_of_a_copied_file_is_explained(site, disk):
     make(disk, {"a.yaml": "", "base.yaml": "base"})
     script = "rank and print(Path(sys.argv[1]).with_name('base.yaml').read_text())"
     _, err = site.run(script, arguments=[f"{disk}/a.yaml"], code=1)
-    assert f"which exists on the local host. Add --copy '{disk}' to upload it.\n" in err
+    assert f"base.yaml. Add --copy '{disk}' to upload" in err
     assert "base" in site.run(script, f"--copy={disk}", arguments=[f"{disk}/a.yaml"])[0]
 
 
@@ -230,7 +230,7 @@ def test_a_missing_python_file_that_is_loaded_by_its_path_is_explained(site, dis
     make(disk, {"hook.py": "print('loaded')"})
     script = f"import runpy, importlib.util as util\npath = '../only here/hook.py'\nrank and {load}"
     _, err = site.run(script, code=1)
-    assert "hook.py, which exists on the local host. Add --copy" in err
+    assert "hook.py. Add --copy" in err
     assert "loaded" in site.run(script, f"--copy={disk}")[0]
 
 
@@ -281,13 +281,12 @@ def test_the_named_entries_of_the_hub_cache_are_sent(site, variable):
     assert "arignote: copied" not in site.run("", arguments=words)[1]
 
 
-def test_a_large_model_and_another_version_get_a_line(site):
+def test_a_large_model_gets_a_line(site):
     here, there = (site.homes / f"{host}/.cache/huggingface/hub" for host in ("shared", "b"))
     download(here, "models--large", "x" * 20_000), download(here, "models--other", "new")
     make(there, {"models--other/refs/main": "b" * 40})
-    _, err = site.run("", "--set=launch.copy_gb=0.00001", arguments=["large", "other"])
+    _, err = site.run("", "--set=launch.copy_gb=0.00001", arguments=["large"])
     assert re.search("me@b does not have the model large .* Add --set launch.copy_gb=1 to", err)
-    assert "me@b has a different version of the model other" in err
     assert site.files(there) == {"models--other/refs/main": "b" * 40}
     shutil.rmtree(there)
     site.run("", "--set=launch.copy_gb=0", arguments=["other"])

@@ -124,7 +124,7 @@ def test_an_empty_output_directory_is_announced(site, homes, option, local, remo
 
 
 def offered(err):
-    return err.rpartition("Add ")[2].partition(" to send what it needs")[0]
+    return err.rpartition("Add ")[2].partition(" to u")[0]
 
 
 @pytest.mark.parametrize("read", ["open", "native_read"])

@@ -26,6 +26,11 @@ class Joins:
         """How many groups each worker has joined."""
         self._waiting_since: dict[int, float] = {}
 
+    @property
+    def waiting(self) -> set[int]:
+        """The ranks that are inside `init_process_group`."""
+        return set(self._waiting_since)
+
     def hear(self, joining: Joining) -> None:
         """Record that a worker has entered or left `init_process_group`."""
         self._joined[joining.rank] += joining.has_joined

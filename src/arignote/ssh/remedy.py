@@ -52,9 +52,10 @@ class Remedy(NamedTuple):
             list(dict.fromkeys([*self.no_copies, *later.no_copies])),
         )
 
-    def advice(self) -> list[str]:
-        """Return the sentences that tell the user which options to add."""
-        lines = [f"Add {self} to use what the local host has on all hosts."] if self else []
+    def advice(self, sizes: str) -> list[str]:
+        """Return the sentences that name the options. `sizes` describes the paths in `copies`."""
+        goal = f"upload {sizes}" if sizes else "use what the local host has on all hosts"
+        lines = [f"Add {self} to {goal}."] if self else []
         if paths := dict.fromkeys([*self.copies, *self.no_copies]):
             options = " ".join(f"--no-copy {_quoted(path)}" for path in paths)
             lines.append(f"To let each host use its own version, or none, add {options}.")
@@ -75,6 +76,8 @@ class Difference(NamedTuple):
     remedy: Remedy = Remedy()
     advice: str = ""
     """Complete sentences with any advice other than the options in `remedy`."""
+    is_confirmed: bool = True
+    """False if only a remote host's report supports `remedy`. The prompt then leaves it out."""
 
 
 class Moment(Enum):
@@ -98,9 +101,11 @@ class Inputs:
 
     Attributes:
         is_due: set while a report or a request is waiting for the next check.
+        is_no_copy: returns whether the user allows a path to differ.
     """
 
     def __init__(self) -> None:
+        self.is_no_copy: Callable[[Path], bool] = lambda _: False
         self._reported: dict[str, Difference] = {}
         self._checks: list[Check] = []
         self.is_due = threading.Event()
@@ -112,8 +117,14 @@ class Inputs:
 
     def report(self, difference: Difference) -> None:
         """Stop the run at the next check because of `difference`. Any thread may call this."""
-        self._reported.setdefault(difference.what, difference)
-        self.request_check()
+        if self.counts(difference):
+            self._reported.setdefault(difference.what, difference)
+            self.request_check()
+
+    def counts(self, difference: Difference) -> bool:
+        """Return False if `--no-copy` covers all paths that `difference` is about."""
+        paths = [*difference.remedy.copies, *difference.remedy.no_copies]
+        return not (paths and all(map(self.is_no_copy, paths)))
 
     def add_check(self, check: Check) -> None:
         """Call `check` at every check. It runs outside the main thread, and may call the agents."""
@@ -126,7 +137,7 @@ class Inputs:
     def check(self, moment: Moment) -> list[Difference]:
         """Run all checks, and return their results together with the reported differences."""
         self.is_due.clear()
-        found = [difference for check in self._checks for difference in check(moment)]
+        found = [one for check in self._checks for one in check(moment) if self.counts(one)]
         return list({one.what: one for one in (*self.reported, *found)}.values())
 
 

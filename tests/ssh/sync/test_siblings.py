@@ -150,7 +150,7 @@ def test_a_pattern_in_a_personal_folder_names_none_of_its_files(site, disk):
     folder = disk / "Documents"
     make(folder, {"run/a": "", "run PRIVATE.xlsx": "", "PRIVATE.pdf": ""})
     err = run(site, folder, "rank and __import__('glob').glob(out + '*')")
-    assert "PRIVATE" not in err and f"listed the directory {folder}, but it only sees" in err
+    assert "PRIVATE" not in err
 
 
 def test_a_named_sibling_and_the_working_folder_keep_their_own_cycles(site, disk):

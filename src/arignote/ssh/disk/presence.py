@@ -6,14 +6,14 @@ import os
 import stat
 import zlib
 from contextlib import suppress
-from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
 from arignote.ssh.disk.listing import CACHES, is_log
 from arignote.ssh.worker import secret_names
-from arignote.ssh.worker.placeholders import is_placeholder
 
+NEW = -1
+"""Takes the place of a size if the entry has changed since the workers started."""
 _MOST_NAMES = 20_000
 _PART_BYTES = 16_384
 _TEMPORARY = (".tmp", ".part", ".partial", ".incomplete", ".lock")
@@ -25,9 +25,10 @@ class Presence(NamedTuple):
     is_folder: bool
     is_new: bool
     version: str
-    """A file's size and a checksum of sampled contents, which match for identical files."""
-    names: dict[str, bool] | None
-    """Whether each name in the directory is new, or None if it was not listed completely."""
+    """A file's size and a checksum of sampled contents, which match for identical files. For a
+    directory with too many entries for `names`, a checksum of their names."""
+    names: dict[str, int] | None
+    """The size of each entry in a listed directory, which is 0 for a subdirectory, or `NEW`."""
 
 
 def examine(locations: list[str], since_ns: int, *, lists: bool) -> Presence | None:
@@ -40,16 +41,21 @@ def examine(locations: list[str], since_ns: int, *, lists: bool) -> Presence | N
         with suppress(OSError, ValueError):
             status = path.stat()
             is_folder = stat.S_ISDIR(status.st_mode)
-            names = _names_in(path, since_ns) if lists and is_folder else None
-            version = _sample(path, status.st_size) if stat.S_ISREG(status.st_mode) else ""
+            version, names = _listing(path, since_ns) if lists and is_folder else ("", None)
+            version = _sample(path, status.st_size) if stat.S_ISREG(status.st_mode) else version
             found.append(Presence(is_folder, status.st_ctime_ns >= since_ns, version, names))
     return max(found, key=lambda presence: presence.is_new, default=None)
 
 
 def is_significant_name(name: str) -> bool:
     """Return False for hidden, temporary, cache, log and secret file names, and True otherwise."""
-    is_passing = name.startswith((".", "tmp")) or name.endswith(_TEMPORARY)
+    is_passing = name.startswith(".") or name.endswith(".cache") or is_temporary(name)
     return not (is_passing or name in CACHES or is_log(name) or secret_names.is_likely(name))
+
+
+def is_temporary(name: str) -> bool:
+    """Return whether a file is named like a lock, or like a file that is still being written."""
+    return name.startswith("tmp") or name.endswith(_TEMPORARY)
 
 
 def _sample(path: Path, size: int) -> str:
@@ -59,17 +65,16 @@ def _sample(path: Path, size: int) -> str:
     return f"{size} {zlib.crc32(b''.join(parts))}"
 
 
-def _names_in(folder: Path, since_ns: int) -> dict[str, bool] | None:
-    with os.scandir(folder) as listed:
-        entries = list(islice(listed, _MOST_NAMES + 1))
-    if len(entries) > _MOST_NAMES:
-        return None
-    names = {}
-    for entry in entries:
-        name = entry.name
-        if is_significant_name(name):
-            with suppress(OSError):
-                # A placeholder is a dangling symlink, but its file is downloaded on demand.
-                is_lazy = entry.is_symlink() and is_placeholder(str(Path(entry).readlink()))
-                names[name] = not is_lazy and entry.stat().st_ctime_ns >= since_ns
-    return names
+def _listing(folder: Path, since_ns: int) -> tuple[str, dict[str, int] | None]:
+    names = os.listdir(folder)  # noqa: PTH208
+    if len(names) > _MOST_NAMES:
+        significant = "/".join(sorted(filter(is_significant_name, names)))
+        return str(zlib.crc32(os.fsencode(significant))), None
+    # An entry that cannot be examined is being replaced, or is a placeholder for a new file.
+    sizes = dict.fromkeys(names, NEW)
+    for name in names:
+        with suppress(OSError):
+            status = (folder / name).stat()
+            if status.st_ctime_ns < since_ns:
+                sizes[name] = status.st_size if stat.S_ISREG(status.st_mode) else 0
+    return "", sizes

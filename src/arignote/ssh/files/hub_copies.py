@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from arignote.base.errors import UserError
@@ -22,6 +23,7 @@ from arignote.ssh.files import refusals
 from arignote.ssh.files.mirror_set import send_files
 from arignote.ssh.files.outside_roots import OutsideRoot
 from arignote.ssh.hosts import Hosts
+from arignote.ssh.remedy import Difference, Moment, Remedy
 
 
 class HubCopies:
@@ -30,6 +32,7 @@ class HubCopies:
     Args:
         variables: returns a host's arguments for `Torchrun.warm_up`, whose environment variables
             determine where its caches are.
+        is_settled: returns whether `--copy` or `--no-copy` already covers a local path.
     """
 
     def __init__(
@@ -39,9 +42,14 @@ class HubCopies:
         words: Sequence[str],
         variables: Callable[[str], Mapping[str, Any]],
         most_gb: float,
+        is_settled: Callable[[Path], bool],
     ) -> None:
         self._hosts, self._console, self._variables = hosts, console, variables
         self._words, self._most_gb = words, most_gb
+        self._is_settled = is_settled
+        self._outdated: dict[tuple[str, str, str], str] = {}
+        """The description of each cache entry of which a host had another revision at startup."""
+        hosts.inputs.add_check(self._check)
         self._ids: set[str] | None = None
         self._said: set[str] = set()
         self.unsent: dict[str, dict[str, Amount]] = defaultdict(dict)
@@ -63,16 +71,12 @@ class HubCopies:
                     )
 
     def _send(self, title: str, cache: str, entry: str, names: Sequence[str]) -> None:
-        root = (hub_cache.folders(os.environ)[cache] / entry).resolve()
+        root = _root_of(cache, entry)
+        if self._is_settled(root):
+            return
         refs = hub_cache.refs_in(root)
-        commits = {
-            *refs.values(),
-            *(
-                snapshot.name
-                for snapshot in root.glob("snapshots/*")
-                if snapshot.name in (self._ids or ())
-            ),
-        }
+        pinned = {one.name for one in root.glob("snapshots/*")} & (self._ids or set())
+        commits = {*refs.values(), *pinned}
         listed = dict(OutsideRoot([root], root).scan().folders())
         # Any symlink that the scan did not follow points to a blob of this cache entry.
         sizes = {
@@ -85,21 +89,15 @@ class HubCopies:
         }
 
         def ask(connection: AgentConnection) -> list[str] | None:
-            variables = self._variables(connection.name)
-            return connection.agent.outside.lacks_in_hub(
-                cache, entry, list(sizes), refs, **variables
-            )
+            # A command that names a commit does not depend on where the branches point.
+            return self._lacking(connection.name, cache, entry, list(sizes), {} if pinned else refs)
 
         files = {}
         for name, lacking in self._hosts.each(ask, names if sizes else ()).items():
             wanted = {path: sizes[path] for path in lacking or () if path in sizes}
             amount = Amount(len(wanted), sum(wanted.values()), is_whole=True)
             if lacking is None:
-                self._say(
-                    f"{name} has a different version of {title} in its Hugging Face cache, and "
-                    "Arignote does not overwrite it. To use your local version instead, move "
-                    f"{entry} out of the cache on {name} and run the command again."
-                )
+                self._outdated[name, cache, entry] = title
             elif amount.needs_gb() > self._most_gb:
                 self.unsent[name][title] = amount
                 self._say(
@@ -119,7 +117,25 @@ class HubCopies:
             send_files(self._hosts, self._console, root, files, stages, title)
             self._hosts.each(lambda connection: connection.agent.outside.add_to_hub(), files)
 
+    def _check(self, _: Moment) -> Iterator[Difference]:
+        """Report the revisions that still differ. Workers that can reach the Hub update them."""
+        for (name, cache, entry), title in list(self._outdated.items()):
+            root = _root_of(cache, entry)
+            if self._lacking(name, cache, entry, [], hub_cache.refs_in(root)) is None:
+                what = f"{name} has a different revision of {title} in its Hugging Face cache"
+                yield Difference(name, what, Remedy([root]))
+
+    def _lacking(
+        self, name: str, cache: str, entry: str, paths: list[str], refs: dict[str, str]
+    ) -> list[str] | None:
+        outside = self._hosts.by_name[name].agent.outside
+        return outside.lacks_in_hub(cache, entry, paths, refs, **self._variables(name))
+
     def _say(self, line: str) -> None:
         if line not in self._said:
             self._said.add(line)
             self._console.remark(line)
+
+
+def _root_of(cache: str, entry: str) -> Path:
+    return (hub_cache.folders(os.environ)[cache] / entry).resolve()

@@ -154,15 +154,15 @@ def about_kernels(host: str, error: str) -> str:
     )
 
 
-def how_to_copy(path: Path, connection: AgentConnection, there: Path | None = None) -> str:
-    """Return the rsync command that copies `path` to the same path on a host, or to `there`."""
-    there, home = there or path, Path(os.path.expanduser("~"))  # noqa: PTH111
-    command = refusals.rsync_command(path, connection.name, str(there))
-    is_its_own = there.is_relative_to(connection.facts.home) or connection.facts.home == "/root"
-    if is_its_own or not there.is_relative_to(home):
+def how_to_copy(path: Path, connection: AgentConnection) -> str:
+    """Return the rsync command that copies `path` to the same path on a host."""
+    home = Path(os.path.expanduser("~"))  # noqa: PTH111
+    command = refusals.rsync_command(path, connection.name, str(path))
+    is_its_own = path.is_relative_to(connection.facts.home) or connection.facts.home == "/root"
+    if is_its_own or not path.is_relative_to(home):
         return command
     # With a different remote user name, only root can create the local home directory's path.
-    folder = shlex.quote(str(there if path.is_dir() else there.parent))
+    folder = shlex.quote(str(path if path.is_dir() else path.parent))
     return (
         f'{command} (after running `sudo mkdir -p {folder} && sudo chown "$USER" {folder}` on '
         f"{connection.name})"

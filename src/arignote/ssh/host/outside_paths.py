@@ -14,7 +14,6 @@ from pathlib import Path
 
 from arignote.ssh.disk import hub_cache
 from arignote.ssh.disk.amount import Listed
-from arignote.ssh.disk.listing import entry_at
 from arignote.ssh.disk.presence import Presence, examine
 from arignote.ssh.files.fingerprint import Fingerprint, has_files
 from arignote.ssh.files.outside_roots import own_path
@@ -63,14 +62,6 @@ class OutsidePaths(Outside):
 
     def contents_in(self, key: str) -> dict[str, str]:
         return self._fingerprint.contents_in(key)
-
-    def has_old_files(self, paths: list[str]) -> bool:
-        for path in filter(own_path, paths):
-            for folder, _, names in os.walk(path):
-                entries = (entry_at(Path(folder), name) for name in names)
-                if any(entry and entry.ctime_ns < self.started_ns for entry in entries):
-                    return True
-        return False
 
     def examine(self, asked: Sequence[tuple[list[str], bool]]) -> list[Presence | None]:
         return [examine(paths, self.started_ns, lists=lists) for paths, lists in asked]

@@ -6,7 +6,7 @@ import json
 import zlib
 from typing import Any, NamedTuple, get_args
 
-from arignote.ssh.worker.reports import Command, Joining, Program, SearchPath, Used
+from arignote.ssh.worker.reports import Command, Joining, Program, SearchPath, Stepping, Used
 
 
 class Printed(NamedTuple):
@@ -44,7 +44,19 @@ class Said(NamedTuple):
     line: str
 
 
-News = Printed | Logged | Mark | Saving | Said | Used | Command | Program | SearchPath | Joining
+News = (
+    Printed
+    | Logged
+    | Mark
+    | Saving
+    | Said
+    | Used
+    | Stepping
+    | Command
+    | Program
+    | SearchPath
+    | Joining
+)
 _KINDS: dict[str, type[News]] = {kind.__name__.lower(): kind for kind in get_args(News)}
 
 

@@ -72,20 +72,19 @@ class FailedImports:
         return None
 
 
-def about_excluded(host: str, module: LocalModule) -> str:
-    """Return advice if `.arignoteignore` excludes the module, or else ""."""
+def about_excluded(host: str, module: LocalModule) -> tuple[str, str]:
+    """Describe a module that `.arignoteignore` excludes, and return advice on including it."""
     root = Path.cwd()
     inside = (path for path in module.path.parents if root in path.parents)
     excluded = list(filter(ignore.excludes_target, (module.path, *inside)))
-    if not excluded:
-        return ""
     # As in git, a file cannot be included again while its directory is excluded.
     shown = os.path.relpath(excluded[-1]) + "/" * excluded[-1].is_dir()
     pattern = "!/" + re.sub(r"([\[*?\\])", r"\\\1", shown)
     or_add = f", or add the line `{pattern}` at the end of that file"
     return (
-        f"{host} could not import {module.name}, because {shown} is {ignore.EXCLUDED}. Remove the "
-        f"pattern that matches it{or_add if root in module.path.parents else ''}."
+        f"{host} could not import {module.name}, because {shown} is {ignore.EXCLUDED}",
+        "To upload it, remove the pattern that matches it"
+        f"{or_add if root in module.path.parents else ''}.",
     )
 
 

@@ -23,6 +23,16 @@ def install() -> None:
         file_patches.install()
 
 
+def install_wait() -> None:
+    """Hold the first update until the inputs are checked. Call this before adding other hooks."""
+    from arignote.ssh.worker import agent_client
+
+    if agent_client.find() is not None:
+        from arignote.ssh.worker import first_step
+
+        first_step.install()
+
+
 def install_barriers() -> None:
     """Patch torch's barriers. Call this last, so that these patches wrap our other patches."""
     from arignote.ssh.worker import agent_client, joining

@@ -10,13 +10,14 @@ import os
 import posix
 import sys
 from contextlib import suppress
-from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import spec_from_file_location
 from typing import Any
 
 from arignote.base.internals import registry
 from arignote.base.internals.imports import namespace_spec
 from arignote.ssh.worker.outside import Outside
+from arignote.ssh.worker.outside_uses import OutsideUses
 from arignote.ssh.worker.paths import Paths
 
 
@@ -39,7 +40,7 @@ def install(paths: Paths) -> None:
         raise ImportError(path)
 
     def initialize_located(self: SourceFileLoader, fullname: str, path: str) -> None:
-        paths.uses.note_source(path := located(path))
+        paths.uses.note_source(path := located(path), fullname)
         initialize(self, fullname, path)
 
     sys.path_hooks.insert(0, find_importer)
@@ -47,8 +48,28 @@ def install(paths: Paths) -> None:
     for path in [path for path in sys.path_importer_cache if located(path) is not path]:
         del sys.path_importer_cache[path]
     registry.replace(SourceFileLoader, "__init__", initialize_located)
+    sys.meta_path.insert(0, _ImportReporter(paths.uses))
     if paths.outside.folders:
         sys.meta_path.append(_CopiedModules(paths.outside))
+
+
+class _ImportReporter:
+    """An import finder that reports the modules which are installed or missing on this host.
+
+    If another host has imported such a module from a directory of the user's, the hosts differ.
+    """
+
+    def __init__(self, uses: OutsideUses) -> None:
+        self._uses = uses
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> None:
+        if name.partition(".")[0] in sys.stdlib_module_names:
+            return
+        if path is None or any(self._uses.is_added(os.path.abspath(one)) for one in path):
+            spec = PathFinder.find_spec(name, path)
+            found = spec and (spec.origin or next(iter(spec.submodule_search_locations or ()), ""))
+            if not (found and self._uses.is_added(found)):
+                self._uses.note_import(name)
 
 
 class _CopiedModules:

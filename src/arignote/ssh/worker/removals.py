@@ -69,7 +69,8 @@ def _rmtree(paths: Paths, original: Function) -> Function:
 
 
 def _before_deletion(paths: Paths, path: Any, dir_fd: int | None, *, or_below: bool) -> None:
-    if own := paths.within(whole := paths.real(path, dir_fd, follows=False)):
+    paths.uses.before_change(whole := paths.real(path, dir_fd, follows=False), is_removed=True)
+    if own := paths.within(whole):
         paths.agent.disk.before_removal(own, None, or_below)
     elif own is None:
         paths.results.before_removal(whole)
@@ -80,6 +81,7 @@ def _rename(paths: Paths, original: Function) -> Function:
         src, dst = paths.located(src), paths.located(dst)
         old = paths.real(src, folders.get("src_dir_fd"), follows=False)
         new = paths.real(dst, folders.get("dst_dir_fd"), follows=False)
+        paths.uses.before_change(new, is_removed=True)
         source, target = paths.within(old), paths.within(new) or ""
         must_wait = source and paths.agent.disk.before_removal(source, target, or_below=True)
         if target and not source:

@@ -6,18 +6,35 @@ import json
 import os
 import posix
 from contextlib import suppress
+from functools import cache
 from typing import NamedTuple
+
+from arignote.ssh.worker.wrapper import JOB
 
 REPORTS = "reports.jsonl"
 """The agent creates this file in the control directory."""
 
 
 class Used(NamedTuple):
-    """Reports an access to an unsynced path. `inode` identifies the path's directory."""
+    """Reports an access to an unsynced path."""
 
     how: str
     path: str
-    inode: int = 0
+    rank: int = 0
+    is_background: bool = False
+    """Whether the access came from a thread or process that runs alongside the training loop."""
+    is_old: bool = False
+    """Whether the path existed, and had not changed since the workers started."""
+    module: str = ""
+    """The module's name, if the access was an import."""
+
+
+class Stepping(NamedTuple):
+    """Reports that a worker is about to update its weights."""
+
+    rank: int
+    waiting_pid: int = 0
+    """The worker's PID if it is waiting for the launcher, or else 0."""
 
 
 class Command(NamedTuple):
@@ -50,7 +67,18 @@ class Joining(NamedTuple):
     has_joined: bool = False
 
 
-def report(event: Used | Command | Program | SearchPath | Joining) -> None:
+def own_rank() -> int:
+    """Return the rank of the worker that this process belongs to, even if RANK was overwritten."""
+    return int(os.environ.get("ARIGNOTE_MASTER", "").partition(" ")[0] or 0)
+
+
+@cache
+def started_ns() -> int:
+    """Return the file system time at which this host's workers were started."""
+    return posix.stat(f"{os.environ.get('ARIGNOTE_CONTROL')}/{JOB}").st_ctime_ns
+
+
+def report(event: Used | Stepping | Command | Program | SearchPath | Joining) -> None:
     """Send an event to the launcher."""
     if not (folder := os.environ.get("ARIGNOTE_CONTROL")):
         return

@@ -1,0 +1,284 @@
+"""A run stops if the hosts use different files, and goes on if they only seemed to."""
+
+import re
+import shlex
+
+import pytest
+
+STEP = """
+def step():
+    from arignote.ssh.worker import first_step
+    first_step.before_step()
+    time.sleep(0.01)
+home = Path.home()
+"""
+UPDATE = "step()\nprint('updated', rank)\n"
+
+
+@pytest.fixture(autouse=True)
+def short_waits(site):
+    site.customize("""
+import sys
+if "run" in sys.orig_argv:
+    from arignote.ssh.inputs import comparison
+    comparison._GRACE_SECONDS = 0.3
+    comparison._BACKGROUND_SECONDS = 1.0
+""")
+
+
+def stopped(site, script, *options, code=2, **given):
+    """Return the error of a run that must not reach the end of its script."""
+    out, err = site.run(STEP + script, *options, code=code, **given)
+    assert "updated" not in out
+    return err.splitlines()[-1]
+
+
+def trains(site, script, *options, **given):
+    out, err = site.run(STEP + script + "\n" + UPDATE, *options, **given)
+    assert out.count("updated") == 2 and "missing" not in err
+    assert not [path for path in site.files() if path.startswith("aside")]
+    return out
+
+
+def offered(error):
+    return shlex.split(re.search(r"Add (--copy .*?) to upload", error)[1])[1::2]
+
+
+def test_a_resume_on_one_host_stops_before_the_first_update_and_both_options_work(site, homes):
+    homes("shared", "runs/out/last.pt", "runs/other/last.pt")
+    script = """
+path = home / "runs/out/last.pt"
+print("resumed", rank, path.exists() and path.read_text())
+"""
+    assert stopped(site, script + UPDATE).endswith(
+        "me@b is missing ~/runs/out/last.pt. Add --copy ~/runs/out to upload ~/runs/out (1 file, "
+        "6 B). To let each host use its own version, or none, add --no-copy ~/runs/out."
+    )
+    assert not list((site.homes / "b").rglob("last.pt"))
+    assert "resumed 1 False" in trains(site, script, "--no-copy=~/runs/out")
+    (site.homes / "b/own-disk").rename(site.homes / "b/was-own-disk")
+    assert "resumed 1 False" in trains(site, script, "--set=launch.copy_gb=0")
+    (site.homes / "b/was-own-disk").rename(site.homes / "b/own-disk")
+    assert "resumed 1 shared" in trains(site, script, "--copy=~/runs/out")
+
+
+HARMLESS = {
+    "a slow download": """
+if not (path := home / "weights/net").exists():
+    time.sleep(4), write(path, "another build")
+path.read_text()
+""",
+    "a download in the background": """
+import threading
+def fetch():
+    if not (path := home / "weights/net").exists():
+        write(f"{path}.partial"), started.set(), stepped.wait(), os.rename(f"{path}.partial", path)
+    started.set()
+started, stepped = threading.Event(), threading.Event()
+threading.Thread(target=fetch).start()
+started.wait(), step(), stepped.set()
+""",
+    "a cache with a key for each host": """
+if not (cache := home / "weights").exists():
+    cache.mkdir()
+(path := cache / ("net" if rank == 0 else "key")).exists() or write(path)
+path.read_text()
+""",
+    "an output directory": """
+(home / "weights").exists() or os.makedirs(home / "weights")
+rank or write(home / "weights/new")
+""",
+    "a checkpoint that did not exist at the start": """
+(path := home / "weights/last.pt").exists()
+rank or (write(path), path.read_text())
+""",
+    "optional settings and caches": """
+for name in ("nowhere.yaml", ".config/tool/settings", ".triton/cache/a", ".pdbrc", "weights/a.log"):
+    (home / name).exists()
+os.listdir(home)
+""",
+    "an equal file": "(home / 'equal/a').read_text(), os.listdir(home / 'equal')",
+    "a file that only rank 0 reads": "rank or (home / 'weights/net').read_text()",
+}
+
+
+@pytest.mark.parametrize("script", HARMLESS.values(), ids=HARMLESS)
+def test_a_correct_run_is_not_stopped(site, homes, script):
+    homes("shared", "weights/net", "weights/a.log", ".config/tool/settings", ".triton/cache/a")
+    homes("shared", ".pdbrc", "equal/a"), homes("b", "equal/a", "equal/.DS_Store")
+    (site.homes / "b/equal/a").write_text("shared")
+    trains(site, script)
+
+
+def test_a_rank_that_never_steps_does_not_block_the_others(site):
+    script = "rank or step()\nbarrier()\nprint('done')"
+    assert site.run(STEP + script)[0].count("done") == 2
+
+
+@pytest.mark.parametrize(
+    ("remote", "access", "message"),
+    [
+        ({"a": "SHARED"}, "(pets / 'a').read_text()", "version of ~/pets/a (its contents differ)"),
+        ({"a": "shared"}, "os.listdir(pets)", "version of ~/pets (b.jpg is missing there)"),
+        ({"a": "", "b.jpg": "shared"}, "os.listdir(pets)", "~/pets (a has a different size)"),
+        ({"0": "", "a": "shared"}, "os.listdir(pets)", "~/pets (0 exists only there)"),
+        ({}, "list(pets.glob('*'))", "me@b is missing ~/pets"),
+        ({}, "pets.is_dir() and (pets / 'a').read_text()", "me@b is missing ~/pets/a"),
+        ({"own": ""}, "(own := pets / 'own').exists() and own.read_text()", "which exists on me@b"),
+        ({}, "[(p := pets / n).exists() and p.read_text() for n in '0' * 40 + 'a']", "~/pets/a"),
+    ],
+)
+def test_other_versions_stop_the_run_and_copy_fixes_them(site, homes, remote, access, message):
+    homes("shared", "pets/a", "pets/b.jpg"), homes("b", *(f"pets/{name}" for name in remote))
+    for name, text in remote.items():
+        (site.homes / "b/pets" / name).write_text(text)
+    script = f"pets = home / 'pets'\n{access}\n"
+    error = stopped(site, script + UPDATE)
+    assert message in error and offered(error) == ["~/pets"]
+    trains(site, script, "--copy=~/pets")
+    assert not remote or site.files(site.homes / "b/pets") == remote
+
+
+@pytest.mark.parametrize(
+    ("missed", "expected"),
+    [
+        (["data/boxes/train/a"], ["~/data/boxes/train"]),
+        (["data/a/x", "data/b/x"], ["~/data/a", "~/data/b"]),
+        ([f"data/pets/{number}/x" for number in range(8)], ["~/data/pets"]),
+        (["words"], ["~/words"]),
+        (["Documents/words"], ["~/Documents/words"]),
+        ([".tool/words", ".cache/chat/words"], ["~/.cache/chat/words", "~/.tool/words"]),
+        (["large/small"], ["~/large/small"]),
+    ],
+)
+def test_all_missed_files_are_offered_with_their_own_directories(site, homes, missed, expected):
+    homes("shared", *missed, "large/other")
+    (site.homes / "shared/large/other").write_bytes(bytes(200_000))
+    script = f"[(home / name).exists() and (home / name).read_text() for name in {missed}]\n"
+    assert offered(stopped(site, script + UPDATE, "--set=launch.copy_gb=0.0001")) == expected
+
+
+def test_a_later_miss_stops_the_run_and_what_it_replaced_is_backed_up(site, homes):
+    homes("shared", "sets/eval", "out/old/weights", "out/last", "out/moved over")
+    (site.project / "best").write_text("good")
+    script = """
+step(), (home / "sets/eval").exists()
+while not os.path.exists(f"{os.environ['ARIGNOTE_CONTROL']}/doubt"):
+    time.sleep(0.01)
+if not rank:
+    write("best", "bad"), write(home / "out/last", "bad"), write(home / "out/last", "worse")
+    shutil.rmtree(home / "out/old"), write(home / "out/new"), write(home / "out/new", "again")
+    os.replace(home / "out/new", home / "out/moved over")
+meet("replaced")
+while True:
+    step()
+"""
+    _, err = site.run(STEP + script, code=2)
+    assert "me@b is missing ~/sets/eval" in err and "were backed up to" in err
+    kept = {p.rpartition("/")[2]: text for p, text in site.files().items() if "aside/" in p}
+    assert kept == {"best": "good", "last": "shared", "weights": "shared", "moved over": "shared"}
+
+
+def test_backups_are_removed_when_the_miss_was_harmless(site, homes):
+    homes("shared", "cache/tokens")
+    (site.project / "best").write_text("old")
+    script = """
+(path := home / "cache/tokens").exists()
+while not os.path.exists(f"{os.environ['ARIGNOTE_CONTROL']}/doubt"):
+    time.sleep(0.01)
+rank or write("best", "new")
+meet("replaced"), rank and write(path)
+"""
+    trains(site, script)
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "",
+        "write(f\"{os.environ['ARIGNOTE_CONTROL']}/mismatched\"), time.sleep(3600)",
+        "while not (home / 'ckpt/state').exists(): time.sleep(0.02)",
+    ],
+    ids=["at the end", "mismatched collectives", "polling"],
+)
+def test_a_run_without_steps_is_checked_too(site, homes, rest):
+    homes("shared", "ckpt/state")
+    error = stopped(site, f"(home / 'ckpt/state').exists()\n{rest}")
+    assert "me@b is missing ~/ckpt/state" in error
+
+
+def test_a_file_that_rank_0_wrote_for_all_ranks_is_an_input(site, homes):
+    script = """
+(path := home / "out/best").exists(), barrier()
+rank or write(path)
+barrier()
+path.exists() and path.read_text()
+"""
+    assert "me@b is missing ~/out/best" in stopped(site, script + UPDATE)
+
+
+@pytest.fixture
+def root(site, homes):
+    """The project's root. Runs start in its subdirectory `trainer`."""
+    root = site.homes / "shared/project"
+    (root / "trainer").mkdir(parents=True)
+    site.project = root / "trainer"
+    for path in ("model/net.py", "data/sets.py", "out/base.pt", "words/a", "private/a"):
+        (root / path).parent.mkdir(), (root / path).write_text("")
+    return root
+
+
+def test_a_crash_offers_what_the_local_worker_imported_and_read(site, root):
+    script = """
+sys.path.append("..")
+import model.net, data.sets
+Path(os.pardir, "wor" + "ds", "a").read_text()
+"""
+    copies = offered(stopped(site, script + UPDATE, code=1))
+    assert copies == [f"~/project/{name}" for name in ("data", "model", "words")]
+    trains(site, script, *(f"--copy={path}" for path in copies))
+
+
+def test_a_crash_offers_the_paths_in_the_script_if_the_local_worker_waits(site, root):
+    script = """
+sys.path.append("..")
+import model.net
+from arignote.ssh.worker.reports import Joining, report
+report(Joining(rank, is_waiting=True)), meet("joined")
+# Do not use "../private".
+Path("../out", "base.pt").read_text(), os.path.exists("../nowhere")
+"""
+    assert offered(stopped(site, script, code=1)) == ["~/project/model", "~/project/out"]
+
+
+@pytest.mark.parametrize("name", ["optional", "click", "excluded"])
+def test_a_module_that_only_the_local_worker_loads_stops_the_run(site, root, name):
+    (file := (site.project if name == "excluded" else root) / f"{name}.py").write_text("")
+    (site.project / ".arignoteignore").write_text("excluded.py")
+    script = f"sys.path.insert(0, '..')\ntry:\n    import {name}\nexcept ImportError:\n    pass\n"
+    error = stopped(site, script + UPDATE)
+    assert f"me@b could not import {name}" in error
+    trains(site, script, f"--no-copy={file}")
+
+
+@pytest.mark.parametrize("updates", [False, True], ids=["offline", "online"])
+def test_another_hub_revision_stops_the_run_unless_the_worker_updates_it(site, updates):
+    entry = ".cache/huggingface/hub/models--a--b"
+    for host, commit in (("shared", "a" * 40), ("b", "b" * 40)):
+        (ref := site.homes / host / entry / "refs/main").parent.mkdir(parents=True)
+        ref.write_text(commit)
+    if updates:
+        trains(site, f"write(home / '{entry}/refs/main', 'c' * 40)", arguments=["a/b"])
+        return
+    error = stopped(site, UPDATE, arguments=["a/b"])
+    assert "different revision of the model a/b" in error and offered(error) == [f"~/{entry}"]
+    trains(site, "", f"--no-copy=~/{entry}", arguments=["a/b"])
+    script = f"assert (home / '{entry}/refs/main').read_text() == 'a' * 40"
+    trains(site, script, f"--copy=~/{entry}", arguments=["a/b"])
+    assert ref.read_text() == "b" * 40
+
+
+def test_no_copy_cannot_leave_a_file_in_the_working_directory_to_be_uploaded(site):
+    (site.project / "notes").write_text("PRIVATE")
+    assert "add it to .arignoteignore" in stopped(site, "", "--no-copy=notes")
+    assert b"PRIVATE" not in site.traces_on()
