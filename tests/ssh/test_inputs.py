@@ -36,7 +36,6 @@ def stopped(site, script, *options, code=2, **given):
 def trains(site, script, *options, **given):
     out, err = site.run(STEP + script + "\n" + UPDATE, *options, **given)
     assert out.count("updated") == 2 and "missing" not in err
-    assert not [path for path in site.files() if path.startswith("aside")]
     return out
 
 
@@ -67,6 +66,10 @@ HARMLESS = {
 if not (path := home / "weights/net").exists():
     time.sleep(4), write(path, "another build")
 path.read_text()
+""",
+    "an archive that is deleted after use": """
+if not (path := home / "weights/net").exists():
+    write(path), path.read_text(), path.unlink()
 """,
     "a download in the background": """
 import threading
@@ -111,7 +114,7 @@ def test_a_correct_run_is_not_stopped(site, homes, script):
 
 
 def test_a_rank_that_never_steps_does_not_block_the_others(site):
-    script = "rank or step()\nbarrier()\nprint('done')"
+    script = "rank or step()\nbarrier()\nprint('done', rank)"
     assert site.run(STEP + script)[0].count("done") == 2
 
 
@@ -187,9 +190,10 @@ def test_backups_are_removed_when_the_miss_was_harmless(site, homes):
 while not os.path.exists(f"{os.environ['ARIGNOTE_CONTROL']}/doubt"):
     time.sleep(0.01)
 rank or write("best", "new")
-meet("replaced"), rank and write(path)
+meet("replaced"), rank and write(path, "shared")
 """
     trains(site, script)
+    assert site.files() == {"best": "new"}
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -16,14 +17,14 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from arignote.ssh.disk import ignore, privacy
+from arignote.ssh.disk import ignore, listing, privacy
 from arignote.ssh.disk.listing import file_time_ns, is_of_each_host
 from arignote.ssh.disk.presence import NEW, Presence, examine, is_significant_name, is_temporary
 from arignote.ssh.files.offers import is_too_broad
 from arignote.ssh.files.path_names import PathNames, is_in_mirror
 from arignote.ssh.inputs.history import HERE, History
 from arignote.ssh.protocol.agent import Outside
-from arignote.ssh.worker.outside_uses import BURST, LISTS, MISSES, READS, SEEKS
+from arignote.ssh.worker.outside_uses import BURST, LISTS, MISSES, READS, SEEKS, WRITES
 from arignote.ssh.worker.reports import Used
 
 _GRACE_SECONDS = 2.0
@@ -91,6 +92,8 @@ class Comparison:
         self._agents, self._names, self._ranks = agents, names, ranks
         self._is_exempt, self._clock = is_exempt, clock
         self._since_ns = file_time_ns()
+        prefixes = map(Path, {sys.prefix, sys.base_prefix})
+        self._environments = [prefix for prefix in prefixes if listing.is_cache(prefix)]
         self.history = History()
         self._pending: dict[Use, float] = {}
         """The accesses that have not been cleared yet, and when each was first reported."""
@@ -199,6 +202,7 @@ class Comparison:
     def _counts(self, path: Path) -> bool:
         """Return whether `path` must be the same on all hosts."""
         is_cache = path.suffix == ".cache" or is_of_each_host(str(path))
+        is_cache |= any(map(path.is_relative_to, self._environments))
         is_synced = Path.cwd().is_relative_to(path) or path.is_relative_to(Path.cwd())
         return not (
             is_cache or is_synced or self._is_exempt(path) or privacy.why_never_copied(path)
@@ -259,17 +263,21 @@ class Comparison:
             sees_new = 0 < history.relisted.get(top, 0) <= history.times(host, LISTS, top)
             for path in sorted(below)[:_MOST_BELOW] if use.how == _SKIPS or not is_general else ():
                 for owner, was_old in history.readers[path].items():
-                    is_input = was_old or (sees_new and owner == HERE and not is_general)
+                    is_new_input = sees_new and owner == HERE and not is_general
+                    is_input = was_old or (is_new_input and os.path.lexists(path))
                     if owner != host and is_input and (path.parent == top or not is_general):
                         wanted[path] = owner
         # Many ways to list a directory first check that it exists, and then find nothing.
         is_listed = use.how == MISSES and host != HERE and history.times(HERE, LISTS, top)
         if is_listed and not _is_general(top) and self._has_old_entries(top):
             wanted[top] = HERE
-        unknown = (
-            path for path in wanted if use.how == MISSES or (host, path) not in self._present
-        )
-        return {path: wanted[path] for path in unknown if self._counts(path)}
+        return {path: wanted[path] for path in wanted if self._may_lack(use, path)}
+
+    def _may_lack(self, use: Use, path: Path) -> bool:
+        # A host may have downloaded an archive, and deleted it after unpacking it.
+        has_had = any(self.history.times(use.host, how, path) for how in (READS, WRITES))
+        is_present = use.how == _SKIPS and (use.host, path) in self._present
+        return not (has_had or is_present) and self._counts(path)
 
     def _has_old_entries(self, folder: Path) -> bool:
         with suppress(OSError), os.scandir(folder) as entries:
