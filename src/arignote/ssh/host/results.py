@@ -52,8 +52,8 @@ class HostResults(Results):
     def changed_in(self, paths: list[str]) -> dict[str, Listing]:
         return written_at(paths, self._begun_ns) if self._begun_ns else {}
 
-    def digest(self, path: str) -> str:
-        return digest_at(Path(path))
+    def digests(self, paths: list[str]) -> list[str]:
+        return [digest_at(Path(path)) for path in paths]
 
     def read(self, path: str, offset: int) -> bytes:
         with Path(path).open("rb", 0) as file:

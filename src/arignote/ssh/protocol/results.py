@@ -31,8 +31,8 @@ class Results(Protocol):
     def changed_in(self, paths: list[str]) -> dict[str, Listing]:
         """Return the files under each of `paths` that have changed since the workers started."""
 
-    def digest(self, path: str) -> str:
-        """Return a hash of a file's contents, or "" if the file cannot be read."""
+    def digests(self, paths: list[str]) -> list[str]:
+        """Return a hash of each file's contents, or "" if the file cannot be read."""
 
     def read(self, path: str, offset: int) -> bytes:
         """Return up to `CHUNK_BYTES` bytes of a file."""

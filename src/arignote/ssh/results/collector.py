@@ -119,9 +119,10 @@ class Collector:
     def _sort_backups(self, *, keeps: bool) -> None:
         """Delete the backups of shards that a successful run has replaced, and name the rest."""
         exchange, kept = self.exchange, []
+        shards = exchange.ledger.with_local_peers(exchange.replaced)
         for path, backup in exchange.replaced.items():
             # Any other file may be one that the remote worker wrote only because it was missing.
-            if keeps or not exchange.ledger.has_local_peer(path):
+            if keeps or path not in shards:
                 kept.append(with_tilde(path))
             else:
                 backup.unlink(missing_ok=True)

@@ -26,7 +26,7 @@ from arignote.ssh.results import ledger, transfer
 from arignote.ssh.results.ledger import LOCAL, Ledger, Written, top_of
 from arignote.ssh.rpc.calls import ClosedError, StalledError
 from arignote.ssh.worker.protocol import ResultRequests
-from arignote.ssh.worker.results import Action
+from arignote.ssh.worker.results import Action, Write
 
 _MOST_OPEN_BYTES = 1 << 24
 """A larger file is transferred only after its writer has closed it."""
@@ -135,7 +135,7 @@ class Exchange:
         with self._lock:
             self._exchange(lambda one: path == one or (lists and path == one.parent))
             writes = (one for one, writers in self.ledger.files.items() if writers.keys() - {host})
-            below = [one for one in writes if path in one.parents]
+            below = [one for one in writes if str(one).startswith(f"{path}/")]
             steps = {path / one.relative_to(path).parts[0] for one in below if one.parent != path}
             for folder in {path, *(steps if lists else ())} if below else ():
                 self._show_folder(host, folder, below)
@@ -172,8 +172,8 @@ class Exchange:
                         self._typed[host][Path(write.path)] = Path(write.source)
                     else:
                         self.ledger.hear(host, write, partial(self._here, host))
-                    if host == LOCAL and write.action is Action.MOVES:
-                        self._follow_move(Path(write.source), Path(write.path))
+                    if host == LOCAL and write.action in (Action.MOVES, Action.MOVES_FOLDER):
+                        self._follow_move(write)
 
     def tops(self, host: str) -> dict[Path, str]:
         """Return the directories that we share with a remote host, with their paths there."""
@@ -246,6 +246,11 @@ class Exchange:
             for path, state in zip(files, states, strict=True)
             if state and _is_ready(state) and self._is_needed(path, files[path], state.entry)
         ]
+        # The host may only have downloaded a file that we already had.
+        first = {path: (one.there, entry) for path, one, entry in ready if path not in self.fetched}
+        old = transfer.identical(self.agent(host), first)
+        self._identical.update((path, first[path][1]) for path in old)
+        ready = [one for one in ready if one[0] not in old]
         with ThreadPoolExecutor(transfer.THREADS) as pool:
             problems = [pool.submit(self._place, host, *one) for one in ready]
         self._apply_deletions(host, tops, wanted)
@@ -275,9 +280,6 @@ class Exchange:
     def _place(self, host: str, path: Path, written: Written, theirs: Entry) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         agent = self.agent(host)
-        if path not in self.fetched and transfer.is_identical(agent, written.there, theirs, path):
-            self._identical.add((path, theirs))  # The host has downloaded what we already had.
-            return
         with transfer.downloaded(agent, written.there, theirs, path.parent) as file:
             if not self._is_needed(path, written, theirs):
                 return
@@ -305,9 +307,11 @@ class Exchange:
         for path in gone:
             del self.fetched[path]
 
-    def _follow_move(self, old: Path, new: Path) -> None:
+    def _follow_move(self, write: Write) -> None:
         """Offer the fetched files under their new names after a local worker has renamed them."""
-        for path in [path for path in self.fetched if path.is_relative_to(old)]:
+        old, new = Path(write.source), Path(write.path)
+        known = self.fetched if write.action is Action.MOVES_FOLDER else self.fetched.keys() & {old}
+        for path in [path for path in known if path.is_relative_to(old)]:
             moved = new / path.relative_to(old)
             self.ledger.files[moved][LOCAL] = Written(str(moved), Action.REPLACES)
 

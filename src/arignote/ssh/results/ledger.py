@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -60,7 +60,12 @@ class Ledger:
         if write.action is Action.SAVES_IN:
             self.outputs[host][path] = write.path
         elif write.action is Action.MOVES:
-            self._move(host, here(write.source), path, write.path)
+            self.removed.add((host, old := here(write.source)))
+            # Native code may have written the file, but it may also be one of the user's old files.
+            written = self.files.get(old, {}).pop(host, Written("", Action.MOVES))
+            self.files[path][host] = written._replace(there=write.path)
+        elif write.action is Action.MOVES_FOLDER:
+            self._move_folder(host, here(write.source), path, write.path)
         elif write.action is Action.REPLACES or host not in self.files[path]:
             self.files[path][host] = Written(write.path, write.action)
 
@@ -88,27 +93,19 @@ class Ledger:
         """Return the files that only this host wrote."""
         return {path: some[host] for path, some in self.files.items() if some.keys() == {host}}
 
-    def has_local_peer(self, path: Path) -> bool:
-        """Return whether a local worker wrote a file whose path differs only in its numbers."""
-        pattern = _NUMBER.sub("0", str(path))
-        local = (other for other, writers in self.files.items() if LOCAL in writers)
-        return any(_NUMBER.sub("0", str(other)) == pattern for other in local)
+    def with_local_peers(self, paths: Iterable[Path]) -> set[Path]:
+        """Return the paths that differ only in their numbers from a file of a local worker."""
+        local = (path for path, writers in self.files.items() if LOCAL in writers)
+        patterns = {_NUMBER.sub("0", str(path)) for path in local}
+        return {path for path in paths if _NUMBER.sub("0", str(path)) in patterns}
 
-    def _move(self, host: str, old: Path, new: Path, there: str) -> None:
+    def _move_folder(self, host: str, old: Path, new: Path, there: str) -> None:
         self.removed.add((host, old))
-        if host in self.files.get(old, ()):
-            moved = [old]
-        else:
-            moved = [
-                path for path, some in self.files.items() if host in some and old in path.parents
-            ]
-        for path in moved:
+        own = (path for path, writers in self.files.items() if host in writers)
+        for path in [path for path in own if str(path).startswith(f"{old}/")]:
             within = path.relative_to(old)
             written = self.files[path].pop(host)._replace(there=str(Path(there, within)))
             self.files[new / within][host] = written
-        if not moved:
-            # Native code may have written the file, but it may also be one of the user's old files.
-            self.files[new][host] = Written(there, Action.MOVES)
 
 
 def top_of(path: Path, tops: dict[Path, str]) -> Path | None:

@@ -55,7 +55,11 @@ class Strays:
 
     def _find(self) -> Found:
         exchange, host = self._exchange, self._host
-        files = {p: some[host].there for p, some in exchange.ledger.files.items() if host in some}
+        files = {
+            p: some[host].there
+            for p, some in exchange.ledger.files.items()
+            if host in some and LOCAL not in some
+        }
         files = {path: there for path, there in files.items() if self._is_result(path)}
         states = zip(
             files.items(), self._agent.states([*files.values()]) if files else [], strict=True
@@ -70,7 +74,9 @@ class Strays:
                 if self._is_result(path := tops[there] / name):
                     found.setdefault(path, (str(Path(there, name)), entries[name]))
         found = {path: one for path, one in found.items() if not self._has_arrived(path, one[1])}
-        return self._without_identical(found)
+        # A file that the local host has had all along is a download, not a result.
+        old = transfer.identical(self._agent, found)
+        return {path: one for path, one in found.items() if path not in old}
 
     def _is_result(self, path: Path) -> bool:
         if (
@@ -95,14 +101,6 @@ class Strays:
         is_new = ours is not None and ours.ctime_ns >= exchange.begun_ns
         is_own = LOCAL in writers or (is_new and not (known or path.is_relative_to(Path.cwd())))
         return is_own or is_same(ours, theirs)
-
-    def _without_identical(self, found: Found) -> Found:
-        """Leave out the files that the local host has had all along, such as downloads."""
-        with ThreadPoolExecutor(transfer.THREADS) as pool:
-            same = pool.map(lambda p: transfer.is_identical(self._agent, *found[p], p), found)
-            return {
-                path: found[path] for path, is_old in zip(found, same, strict=True) if not is_old
-            }
 
     def _download_all(self, found: Found, count: Callable[[int], None]) -> dict[Path, str]:
         problems, folder = {}, Path.cwd() / OURS

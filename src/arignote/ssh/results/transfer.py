@@ -6,15 +6,15 @@ import errno
 import os
 import tempfile
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from arignote.ssh.disk.listing import OURS, Entry, entry_at
+from arignote.ssh.disk.listing import OURS, Entry, Type, entry_at
 from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.protocol.results import CHUNK_BYTES, Results
 
-THREADS = 8
+THREADS = 32
 """How many files to transfer at once, so that small files do not each wait for a round trip."""
 
 
@@ -54,11 +54,18 @@ def upload(agent: Results, path: Path, entry: Entry, there: str) -> None:
             agent.fill(there, offset, data)
 
 
-def is_identical(agent: Results, there: str, entry: Entry, path: Path) -> bool:
-    """Return whether the local file at `path` has the same contents as a remote file."""
-    ours = entry_at(path.parent, path.name)
-    is_alike = ours is not None and (ours.type, ours.size) == (entry.type, entry.size)
-    return is_alike and "" != digest_at(path) == agent.digest(there)
+def identical(agent: Results, files: Mapping[Path, tuple[str, Entry]]) -> set[Path]:
+    """Return the local paths whose files have the same contents as the given remote files."""
+    entries = {path: entry_at(path.parent, path.name) for path in files}
+    alike = [
+        path
+        for path, ours in entries.items()
+        if ours and ours.type == Type.FILE and ours.size == files[path][1].size
+    ]
+    theirs = agent.digests([files[path][0] for path in alike]) if alike else []
+    return {
+        path for path, other in zip(alike, theirs, strict=True) if "" != other == digest_at(path)
+    }
 
 
 def has_own_disk(agent: Results, folder: Path, there: str) -> bool:

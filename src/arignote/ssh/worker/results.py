@@ -21,8 +21,8 @@ LOG = "writes.jsonl"
 """The file in the control directory to which all workers of a host append their `Write` records."""
 _GENERAL = ("/", "/tmp", "/var/tmp", "/dev/shm")
 """Like a home directory, these directories are never shared between hosts."""
-_BURST, _SHARE = 32, 0.01
-"""After this many lookups, further lookups may take only this share of the time."""
+_BURST, _BURST_SECONDS, _SHARE = 32, 5.0, 0.01
+"""After a burst of lookups, further lookups may take only this share of the time."""
 
 
 class Action(IntEnum):
@@ -33,10 +33,11 @@ class Action(IntEnum):
     """The file did not exist on this host, but the worker would have kept its contents."""
     EDITS = 2
     MOVES = 3
-    REMOVES = 4
-    SAVES_IN = 5
+    MOVES_FOLDER = 4
+    REMOVES = 5
+    SAVES_IN = 6
     """The directory is a Trainer's `output_dir`."""
-    RESOLVES = 6
+    RESOLVES = 7
     """The script's name for the directory is `source`, which leads through a symlink."""
 
 
@@ -63,7 +64,7 @@ class ResultWrites:
         """The directories that this host's workers have written in, as far as we have read."""
         self._names: set[str] = set()
         self._offset = self._announced = self._lookups = 0
-        self._next_lookup_at = 0.0
+        self._lookup_seconds = self._next_lookup_at = 0.0
 
     def before_write(self, path: Any, whole: str, mode: str) -> None:
         """Record that `path`, which resolves to `whole`, is about to be opened in `mode`."""
@@ -96,7 +97,8 @@ class ResultWrites:
     def after_move(self, old: str, new: str) -> None:
         """Record that a file or directory was renamed to the unsynced path `new`."""
         if not self._is_of_library(os.path.dirname(new)):
-            self.record(Action.MOVES, new, old)
+            is_folder = posix.access(f"{new}/", os.F_OK)
+            self.record(Action.MOVES_FOLDER if is_folder else Action.MOVES, new, old)
 
     def before_removal(self, whole: str) -> None:
         """Record a deletion, if it may affect a file that this host has written."""
@@ -150,8 +152,9 @@ class ResultWrites:
             return
         self._agent.disk.look_up_result(whole, lists)
         self._lookups += 1
-        if self._lookups >= _BURST:
-            self._next_lookup_at = begun + (time.monotonic() - begun) / _SHARE
+        self._lookup_seconds += (seconds := time.monotonic() - begun)
+        if self._lookups >= _BURST or self._lookup_seconds > _BURST_SECONDS:
+            self._next_lookup_at = begun + seconds / _SHARE
 
     def has_any(self) -> bool:
         """Return whether this host's workers have written to any unsynced path."""

@@ -105,6 +105,8 @@ def _wanted(words: Sequence[str], folder: str) -> Iterator[str]:
                     yield own
                 elif ".." in text and paths().agent.root.startswith(f"{real}/"):
                     yield ""
+                else:
+                    paths().fetch(real)  # It may be a result that another host has written.
         if re.search(r"\{.*(,|\.\.).*\}", word):
             yield ""
 
