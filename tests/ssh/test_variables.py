@@ -45,7 +45,7 @@ write(str(rank), found + subprocess.check_output("printf $D", shell=True, text=T
 
 def test_any_other_value_stops_the_run_until_the_user_forwards_it(site):
     site.environment |= {"MODEL": "Org/Net-7B", "EOS_TOKEN": "</made-up>"}
-    script = "rank and write('1', os.getenv('MODEL', '') + os.getenv('EOS_TOKEN', ''))"
+    script = "model = os.environ['MODEL']\nrank and write('1', model + os.environ['EOS_TOKEN'])"
     _, err = site.run(script, code=2)
     assert "Net-7B" not in err and b"Net-7B" not in site.traces_on()
     site.run(script, "--set", re.search("--set '(launch.environment=.*?)'", err)[1])

@@ -10,11 +10,12 @@ import os
 import re
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from arignote.base.errors import ArignoteError
+from arignote.base.files import read_text
 from arignote.launch_common.variables import (
     for_other_hosts,
     is_secret,
@@ -72,6 +73,11 @@ _PLAIN = re.compile(
     rf"|(?=.{{1,20}}$)(?!(hf|sk|pk|gh.|glpat|xox.)[_-]){_WORD}([_-]{_WORD})?",
     re.ASCII,
 )
+_REQUIRED = re.compile(r"""^[^#\n]*?\benviron\[["'](\w+)["']\](?! *=[^=])""", re.MULTILINE)
+_ADVICE = (
+    "Arignote does not forward such a value without your consent, because it may be a secret. If "
+    "no worker needs the variable, unset it."
+)
 
 
 def unforwarded_variables(environment: Mapping[str, str]) -> list[str]:
@@ -101,9 +107,13 @@ def is_harmless(name: str, value: str) -> bool:
     >>> is_harmless("LR", "1e-3"), is_harmless("DTYPE", "bf16"), is_harmless("LOGIN", "Xk29fq")
     (True, True, False)
     """
-    if is_secret(name, value) or (names_secret(name) and not may_be_setting(name, value)):
+    if is_secret(name, value) or _is_withheld(name, value):
         return False
     return bool(_PLAIN.fullmatch(value)) or os.path.exists(os.path.expanduser(value))  # noqa: PTH110, PTH111
+
+
+def _is_withheld(name: str, value: str) -> bool:
+    return names_secret(name) and not may_be_setting(name, value)
 
 
 class VariableReads:
@@ -158,21 +168,33 @@ class VariableReads:
         if is_harmless(name, value):
             self._say_once(f"forwarding the environment variable {name}, which your script reads")
             return self._moved_to(host, {name: value})[name]
-        remedy = Remedy(environment=[*asked, name])
-        if names_secret(name) and not may_be_setting(name, value):
+        if _is_withheld(name, value):
             # A script often needs a token on rank 0 only, so the run continues.
             self._say_once(
                 f"your script reads the environment variable {name}, which looks like a secret and "
-                f"is not forwarded to remote hosts. Add {remedy} to forward it."
+                f"is not forwarded to remote hosts. Add {Remedy(environment=[*asked, name])} to "
+                "forward it."
             )
-        else:
-            what = f"your script reads the environment variable {name}, which is not set on {host}"
-            advice = (
-                f"Arignote does not forward {name} without your consent, because its value may be "
-                "a secret. If no worker needs it, unset it."
+            return None
+        # The worker may crash now, so also ask for the variables that it would read next.
+        for one in dict.fromkeys([name, *filter(self._needs_consent, self._in_script())]):
+            what = f"your script reads the environment variable {one}, which is not set on {host}"
+            remedy = Remedy(environment=[*asked, one])
+            self._hosts.inputs.report(
+                Difference(host, what, remedy, _ADVICE if one == name else "")
             )
-            self._hosts.inputs.report(Difference(host, what, remedy, advice))
         return None
+
+    def _needs_consent(self, name: str) -> bool:
+        if name not in self._names or name in self._job.settings.environment:
+            return False
+        return not (is_harmless(name, os.environ[name]) or _is_withheld(name, os.environ[name]))
+
+    def _in_script(self) -> Iterator[str]:
+        """Yield the variables without which the command's Python files raise a `KeyError`."""
+        for word in command.without_env(self._job.words):
+            with suppress(OSError, ValueError):
+                yield from _REQUIRED.findall(read_text(Path(word))) if word.endswith(".py") else ()
 
     def _say_once(self, line: str) -> None:
         if line not in self._said:
