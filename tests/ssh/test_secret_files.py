@@ -4,7 +4,7 @@ import pytest
 
 from arignote.ssh.disk import privacy
 from arignote.ssh.disk.tree import Scan, unpacked
-from arignote.ssh.sync.secret_uses import settings_in
+from arignote.ssh.sync.withheld_uses import settings_in
 
 SECRETS = """.hf_token .secrets .s3cfg .env_prod .env-a .streamlit/secrets.toml token.txt
     api_key.txt wandb_key.txt secrets.yaml secrets/openai.txt client_secret_1.apps.json rclone.conf
@@ -76,6 +76,30 @@ def test_a_needed_secret_stops_the_run_and_is_sent_only_if_named(site, name, tex
     # The mirror now is like one that a release with fewer patterns has left.
     site.run("")
     assert b"MADE-UP" not in site.traces_on() and (site.project / name).read_text() == text
+
+
+@pytest.mark.parametrize(
+    ("use", "code"),
+    [
+        ("os.path.exists('out/a.json')", 2),
+        ("os.listdir('photos')", 2),
+        ("os.path.isdir('out') and open('out/a.json')", 2),
+        ("os.path.isdir('out'), os.makedirs('out', exist_ok=True), os.listdir('.')", 0),
+        ("os.path.isdir('out'), rank or (write('out/b.json'), open('out/b.json'))", 0),
+    ],
+)
+def test_an_excluded_file_stops_the_run_only_if_it_is_needed(site, use, code):
+    files = dict.fromkeys(["out/a.json", "photos/1.jpg", "photos/2.jpg", "old.pt"], "")
+    put(site.project, files | {".arignoteignore": "out/\n2.jpg\n*.pt"})
+    assert ("add --no-copy" in site.run(use, code=code)[1]) == bool(code)
+
+
+def test_a_shell_script_that_sources_settings_stops_the_run(site):
+    put(site.project, {".env": "API_KEY=MADE-UP", "go.sh": "#!/bin/sh\n[ ! -f .env ] || . ./.env"})
+    site.run("", program="go.sh")
+    put(site.project, {".env": "LR=1"})
+    assert "also sets LR" in site.run("", program="go.sh", code=2)[1]
+    site.run("", "--copy=.env", program="go.sh")
 
 
 def test_no_copy_lets_the_remote_workers_go_without_a_file(site):

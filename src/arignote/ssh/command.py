@@ -22,6 +22,9 @@ _COMMENT = re.compile(r"^\s*#.*|\s#\s[^\"'\n]*$", re.MULTILINE)
 _EXPANSION = re.compile(r"(?:(?<!\\)\$\{?[#!]?|\bprintenv\s+|\[\s+-v\s+)(\w+)")
 _ASSIGNMENT = re.compile(r"^(?:export\s+|readonly\s+|\s*local\s+)?(\w+)=")
 """Matches an assignment that is not indented, and so probably does not depend on a condition."""
+_READING = re.compile(
+    r"(?:(?:^|[\s;&|(`])(?:source|\.|cat|grep|sed|head)\s|<)([^;&|)\n>]*)", re.MULTILINE
+)
 _LOOP = re.compile(r"\bfor\s+(\w+)\s+in\b")
 _SCRIPT = re.compile(r"(?<![\w$./-])[\w./-]+\.(?:ba)?sh\b|(?<=\w)/[\w./-]+\.(?:ba)?sh\b")
 
@@ -98,6 +101,12 @@ def variables_in(words: Sequence[str]) -> tuple[set[str], set[str]]:
         read |= {*_EXPANSION.findall(line)} - assigned - {*_LOOP.findall(line)}
         assigned.update(_ASSIGNMENT.findall(line), _LOOP.findall(line))
     return mentioned, read
+
+
+def files_read_by(words: Sequence[str]) -> list[str]:
+    """Return the words that may be files which a command's shell scripts source or read."""
+    text = _COMMENT.sub("", "\n".join(_shell_texts(words)))
+    return [word for rest in _READING.findall(text) for word in re.findall(r"[\w./-]+", rest)]
 
 
 def sets_threads(words: Sequence[str]) -> bool:

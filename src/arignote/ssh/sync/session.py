@@ -25,11 +25,11 @@ from arignote.ssh.sync.logs import Logs
 from arignote.ssh.sync.notices import Notices
 from arignote.ssh.sync.requests import Cycle, Requests, SharedRunState
 from arignote.ssh.sync.scanner import Scanner
-from arignote.ssh.sync.secret_uses import SecretUses
 from arignote.ssh.sync.service import Service
 from arignote.ssh.sync.siblings import Siblings
 from arignote.ssh.sync.traffic import Traffic
 from arignote.ssh.sync.waits import Waits
+from arignote.ssh.sync.withheld_uses import WithheldUses
 
 
 class Session:
@@ -77,7 +77,9 @@ class Session:
         agents = [connection.agent.mirrors for connection in hosts.connections]
         self._traffic = Traffic(self.broker, self.disks, agents, self.flows.values(), lazy)
         self.counters: list[Callable[[int], None]] = [self._traffic.count]
-        self._secrets = SecretUses(hosts.inputs, original, self.names, self.disks)
+        self._withheld = WithheldUses(
+            hosts.inputs, original, self.names, self.disks, home.clock.begun_ns
+        )
         self.cycle = Cycle(
             self.broker,
             self.service.contents,
@@ -85,7 +87,7 @@ class Session:
             self.notices,
             self._waits,
             self.siblings,
-            self._secrets,
+            self._withheld,
             self.disks,
             self.flows,
             self._traffic,
@@ -139,7 +141,7 @@ class Session:
         """Stop syncing and discard incomplete transfers."""
         self.broker.close("the workers of this run have already exited")
         self.service.close()
-        self._secrets.close()
+        self._withheld.close()
 
     def _count(self, size: int) -> None:
         for count in self.counters:
