@@ -88,7 +88,7 @@ class WithheldUses:
             if disk == HOME:
                 # Rank 0 may read back its own output, which no other worker has to see.
                 is_read = why and self._is_old(path) and path not in self._read_here
-                has_news = is_read and self._read_here.setdefault(path, why)
+                has_news = bool(is_read and self._read_here.setdefault(path, why))
             else:
                 unseen = {(disk, one) for one in excluded if access is not Access.MOVE}
                 if access is Access.LIST and path:
