@@ -83,6 +83,7 @@ def test_a_needed_secret_stops_the_run_and_is_sent_only_if_named(site, name, tex
     [
         ("os.path.exists('out/a.json')", 2),
         ("os.listdir('photos')", 2),
+        ("os.path.exists('out/a.json') or write('out/a.json')", 0),
         ("os.path.isdir('out') and open('out/a.json')", 2),
         ("os.path.isdir('out'), os.makedirs('out', exist_ok=True), os.listdir('.')", 0),
         ("os.path.isdir('out'), rank or (write('out/b.json'), open('out/b.json'))", 0),

@@ -147,14 +147,16 @@ class WithheldUses:
             if any((disk, one) in self._unseen for one in _ways_to(path, why))
         }
 
-    def _check(self, _: Moment) -> Iterator[Difference]:
+    def _check(self, moment: Moment) -> Iterator[Difference]:
         with self._lock:
             wanted = dict(self._wanted)
         for (disk, path), why in wanted.items():
+            # A host may be downloading its own copy of an excluded dataset, however long it takes.
+            if why == ignore.EXCLUDED and moment is Moment.LATER:
+                continue
             with suppress(OSError):
-                # Each host may create its own key, but a new checkpoint replaces no old one.
-                if why != ignore.EXCLUDED and self._disks[disk].look(path, reads=False):
-                    continue
+                if self._disks[disk].look(path, reads=False):
+                    continue  # The worker has created or downloaded its own file.
             yield difference_for(self._names[disk], self._root / path, why)
 
 
