@@ -46,7 +46,7 @@ write(str(rank), found + subprocess.check_output("printf $D", shell=True, text=T
 def test_any_other_value_stops_the_run_until_the_user_forwards_it(site):
     site.environment |= {"MODEL": "Org/Net-7B", "EOS_TOKEN": "</made-up>"}
     script = "model = os.environ['MODEL']\nrank and write('1', model + os.environ['EOS_TOKEN'])"
-    _, err = site.run(script, code=2)
+    _, err = site.run(script, code=1)
     assert "Net-7B" not in err and b"Net-7B" not in site.traces_on()
     site.run(script, "--set", re.search("--set '(launch.environment=.*?)'", err)[1])
     assert site.files()["1"] == "Org/Net-7B</made-up>"
@@ -100,6 +100,9 @@ def test_the_variables_of_a_host_are_never_forwarded():
         AWS_PROFILE MPLCONFIGDIR NUMBA_CACHE_DIR MKL_THREADING_LAYER MAX_JOBS COLAB_GPU"""
     own = ["DATA_SET", "SEED", "OPENAI_API_KEY", "DATA_PATH", "DEBUG", "lr", "CACHE_DIR"]
     own += ["DETERMINISTIC", "COLOR_JITTER", "LONG_TERM", "DISPLAY_EVERY"]
+    settings = {"TEMP": "0.07", "LANGUAGE": "de", "AGENT": "ppo", "SM_HP_LR": "1"}
+    assert unforwarded_variables(settings) == list(settings)
+    assert not unforwarded_variables({"TEMP": "/tmp", "LANGUAGE": "en", "LANG": "en_US.UTF-8"})
     software = {"TOOL": "/usr/local/tool", "SDK": "/opt/cuda-12", "LIBS": f"{sys.prefix}/lib"}
     assert unforwarded_variables(dict.fromkeys([*usual.split(), *own], "text") | software) == own
 

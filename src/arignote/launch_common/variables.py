@@ -40,7 +40,7 @@ _OF_NETWORK = re.compile(r"_[PQR]KEY(?=_|$)")
 """InfiniBand's keys, as in `NCCL_IB_PKEY`, select a partition or a buffer and are not secrets."""
 _MAY_BE_SETTING = re.compile(
     r"(^|_)(bos|eos|pad|unk|mask|sep|cls|stop|start|end|special|image|max|min|num|per|sort|text"
-    r"|label|input|output|target|metric)_(token|key)(_|$)",
+    r"|label|input|output|target|metric|data)_(token|key)(_|$)|_(path|file|dir|size|len(gth)?)$",
     re.IGNORECASE,
 )
 _SHORT_NUMBER = re.compile(r"-?\d{1,5}(\.\d+)?")

@@ -35,7 +35,7 @@ from arignote.ssh.worker.variables import UNSET
 _OF_EACH_HOST = re.compile(
     # The login, the shell, the terminal and the desktop.
     r"_.*|HOME|USER(NAME)?|LOGNAME|LNAME|HOST(NAME|TYPE)?|SHELL|SHLVL|(OLD)?PWD|MAIL|PS\d|TZ(DIR)?"
-    r"|TE?MP(DIR)?|LANG(UAGE)?|LINES|COLUMNS|EDITOR|VISUAL|BROWSER|(MAN)?PAGER|LESS.*|CI|STY"
+    r"|TE?MPDIR|LANG|LINES|COLUMNS|EDITOR|VISUAL|BROWSER|(MAN)?PAGER|LESS.*|CI|STY"
     r"|TERM(_.*|INFO.*|CAP|INAL.*)?|COLOR(TERM|FGBG)|(NO|FORCE)_COLOR|CLICOLOR.*|LS_?COLORS"
     r"|(WAYLAND_)?DISPLAY|TMUX.*|DESKTOP_.*|SESSION_MANAGER|WINDOW(ID|PATH)|GDMSESSION|XMODIFIERS"
     r"|(LC|SSH|SUDO|XDG|DBUS|GPG|GTK|GDK|QT|GNOME|KDE|WSL2?|WT|VTE|KITTY|BASH|ZSH|SYSTEMD)_.*"
@@ -54,10 +54,11 @@ _OF_EACH_HOST = re.compile(
     r"|NETRC|MATPLOTLIBRC|FSSPEC_CONFIG_DIR|ATEN_CPU_CAPABILITY|(NPY|NVSHMEM|ONEAPI|ZE|TPU|JSM)_.*"
     r"|IPYTHONDIR|NLTK_DATA|XML_CATALOG_FILES|SSL_CERT_.*|SSLKEYLOGFILE|.*_CA_BUNDLE|(?i:.*_proxy)"
     # The cloud account and the platform.
-    r"|(AWS|AZURE|CLOUDSDK|GCE|GOOGLE_CLOUD|COLAB|KAGGLE|DATABRICKS|SAGEMAKER|SM|RUNPOD|VAST)_.*"
+    r"|(AWS|AZURE|CLOUDSDK|GCE|GOOGLE_CLOUD|COLAB|KAGGLE|DATABRICKS|SAGEMAKER|RUNPOD|VAST)_.*"
     r"|(ECS|ARGO|KFP|KUBEFLOW|VERTEX|TRAINING_JOB|ACTIONS|CI)_.*|CURRENT_HOST|SPACE_(HOST|ID)"
+    r"|SM_(HOSTS|CURRENT_.*|NUM_.*|NETWORK_.*|RESOURCE_.*|FRAMEWORK_.*|TRAINING_ENV)"
     # Editors and coding assistants, which `huggingface_hub` looks for.
-    r"|(AI_)?AGENT|CLAUDE.*|(CURSOR|CODEX|COPILOT|ZED)_.*|GEMINI_CLI"
+    r"|AI_AGENT|CLAUDE.*|(CURSOR|CODEX|COPILOT|ZED)_.*|GEMINI_CLI"
     # Devices, threads, and variables that a scheduler or Arignote sets for each host.
     r"|.*_VISIBLE_DEVICES|.*_THREADS|(CUDA|NVIDIA|NV|KMP|G?OMP|MKL|OPENBLAS|MALLOC|HSA)_.*"
     r"|(SLURM|PBS|LSB|SGE|KUBERNETES|OMPI|PMIX?|ARIGNOTE)_.*|THP_MEM_ALLOC_ENABLE|WANDB_SERVICE"
@@ -93,6 +94,11 @@ def unforwarded_variables(environment: Mapping[str, str]) -> list[str]:
     python = tuple(f"{sys.prefix}/{folder}" for folder in ("bin", "lib", "include"))
 
     def is_of_host(name: str, value: str) -> bool:
+        # Scripts also use these names, for a temperature and for the language of a dataset.
+        if name in ("TEMP", "TMP"):
+            return not _PLAIN.fullmatch(value)
+        if name == "LANGUAGE":
+            return environment.get("LANG", "").startswith(value) or not _PLAIN.fullmatch(value)
         is_software = _SOFTWARE.fullmatch(f"{value}/") and not Path(value).is_relative_to(
             Path.cwd()
         )
@@ -111,7 +117,7 @@ def is_harmless(name: str, value: str) -> bool:
     >>> is_harmless("LR", "1e-3"), is_harmless("DTYPE", "bf16"), is_harmless("LOGIN", "Xk29fq")
     (True, True, False)
     """
-    if is_secret(name, value) or _is_withheld(name, value):
+    if is_secret(name, value) or (names_secret(name) and not _PLAIN.fullmatch(value)):
         return False
     return bool(_PLAIN.fullmatch(value)) or os.path.exists(os.path.expanduser(value))  # noqa: PTH110, PTH111
 

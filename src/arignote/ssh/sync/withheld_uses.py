@@ -151,13 +151,14 @@ class WithheldUses:
         with self._lock:
             wanted = dict(self._wanted)
         for (disk, path), why in wanted.items():
-            # A host may be downloading its own copy of an excluded dataset, however long it takes.
-            if why == ignore.EXCLUDED and moment is Moment.LATER:
-                continue
             with suppress(OSError):
                 if self._disks[disk].look(path, reads=False):
                     continue  # The worker has created or downloaded its own file.
-            yield difference_for(self._names[disk], self._root / path, why)
+            if why == ignore.EXCLUDED and moment is Moment.LATER:
+                # The host may still be downloading its own copy. An open request keeps the backups.
+                self._inputs.request_check()
+            else:
+                yield difference_for(self._names[disk], self._root / path, why)
 
 
 def _ways_to(path: str, why: str) -> Iterator[str]:
@@ -176,10 +177,13 @@ def needed_by_shell(host: str, words: Sequence[str]) -> Iterator[Difference]:
     base = Path.cwd() / command.split_env(words)[0]
     for name in command.files_read_by(words) if command.is_shell_script(words) else ():
         file = Path(os.path.normpath(base / name))
-        if not (file.is_relative_to(Path.cwd()) and os.path.isfile(file)):  # noqa: PTH113
+        # A remote host may have its own file at an absolute path, but not beside our copy.
+        if name.startswith("/") or not os.path.isfile(file):  # noqa: PTH113
             continue
-        path = str(file.relative_to(Path.cwd()))
+        path = os.path.relpath(file)
         why = privacy.why_kept_local(Path.cwd(), path, entry_at(Path.cwd(), path) or ABSENT)
+        if path.startswith("../"):
+            why = privacy.why_never_copied(file)
         is_optional = secret_names.is_dotenv(file.name) and not settings_in(file)
         if why in _REASONS and not is_optional and secret_names.is_in(path):
             yield difference_for(host, file, ignore.EXCLUDED if ignore.excludes(file) else why)
