@@ -167,6 +167,10 @@ class Communicator(ABC):
         """
         return
 
+    def has_lost(self, rank: int) -> bool:
+        """Return whether a worker is known to have exited. Call this regularly while polling."""
+        return False
+
     def abandon(self, operations: object) -> None:
         """Keep the buffers of abandoned operations alive, since the library may still use them."""
         return

@@ -7,7 +7,7 @@ therefore private, and code outside `rules/` reaches them only through this modu
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from arignote.config.rule_spec import RuleSpec
 from arignote.rules.base import Rule
@@ -20,7 +20,10 @@ from arignote.rules.two_level import TwoLevel
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
     from arignote.replica.base import Replica
+    from arignote.rules.trickle import Trickle
+    from arignote.rules.trickle.averaging import Sum
     from arignote.rules.trickle.shared_link import SharedLink
+    from arignote.rules.trickle.transport import Transport
 
 
 def uses_route(spec: RuleSpec) -> bool:
@@ -137,6 +140,15 @@ class Driver:
     def meet(self, replica: Replica) -> bool:
         """Run the rule's pending collectives, and return whether they may have changed weights."""
         return self._across_hosts._meet(replica)
+
+    @property
+    def transport(self) -> Transport:
+        """The connections between the senders. The rule across hosts must be `trickle`."""
+        return cast("Trickle", self._across_hosts)._transport
+
+    def average(self, replica: Replica, sum_: Sum, what: str) -> None:
+        """Continue `trickle` from the mean of the workers' weights; see `trickle/averaging.py`."""
+        cast("Trickle", self._across_hosts)._average(replica, sum_, what)
 
     def free(self) -> None:
         """Free a finished rule's state, since the script may keep a reference to the rule."""

@@ -34,6 +34,7 @@ in DDP.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from enum import IntEnum
 from typing import NamedTuple
@@ -153,6 +154,14 @@ class Slots:
             while self._peers[rank][:4] < self._own[:4] and (note := self._notes.take(rank)):
                 self._peers[rank] = _State(*note.value)
 
+    def has_slower_peer(self) -> bool:
+        """Return whether a peer has yet to end this worker's last backward pass. Does not block."""
+        self._notes.poll()
+        for rank in self._peers:
+            while self._peers[rank].passes < self._own.passes and (note := self._notes.take(rank)):
+                self._peers[rank] = _State(*note.value)
+        return any(peer.passes < self._own.passes for peer in self._peers.values())
+
     def rounds_behind(self, what: str) -> int:
         """Return how many rounds this worker is behind the fastest one. All ranks must call this.
 
@@ -169,6 +178,18 @@ class Slots:
                 "the same number of batches."
             )
         return int(max(rounds)) - self.rounds
+
+    def catch_up(self, make_round: Callable[[], None], what: str) -> None:
+        """Call `make_round` until all workers have the same number of rounds.
+
+        All ranks must call this. A round can then wait for every peer's earlier rounds, because the
+        peers make them here at the latest.
+        """
+        missing = self.rounds_behind(what)
+        slot, self._slot = self._slot, (sys.maxsize,)
+        for _ in range(missing):
+            make_round()
+        self._slot = slot
 
     def leave(self, deliver: Callable[[], None], what: str) -> None:
         """Wait until no peer needs this worker, calling `deliver` to finish sending messages."""

@@ -81,6 +81,8 @@ class ReplacedWeights:
     def _remember(self) -> None:
         """Sample the current weights as the baseline for detecting changes by the script."""
         self._after = self._probe.read()
+        self._unaveraged: Reading | None = None
+        """The sample from before `averaging`, if that has changed the weights since the step."""
         self._rows_after = self._rows.join() if self._row_parts else None
         self._rows_differed: Reading | None = None
         """Whether the sampled rows had changed at the beginning of the last backward pass."""
@@ -91,7 +93,7 @@ class ReplacedWeights:
         self._early = None
         self._steps: deque[tuple[Reading, Reading]] = deque(maxlen=2)
         """The samples before and after each of the last steps."""
-        self._step_goes_on = False
+        self.is_in_step = False
         """Whether the latest step in `_steps` is still waiting for another optimizer."""
         self._recent: list[tuple[float, int]] = []
         """The size of each recent change, and for how many more steps it counts."""
@@ -142,7 +144,7 @@ class ReplacedWeights:
         if agrees:
             driver.agree(replica)
             self._before = self._probe.read()
-        if not self._step_goes_on:
+        if not self.is_in_step:
             driver.before_optimizers(replica)
         return agrees
 
@@ -166,6 +168,21 @@ class ReplacedWeights:
         self._early = None
         return True
 
+    def has_loaded(self) -> bool:
+        """Return whether the script has put other weights into the module since the last step."""
+        parts, size = self._judge(self._probe.read())
+        # A small change may be an EMA, unless the script makes such a change after every step.
+        return bool(parts or self._loaded or (size and not self._recent))
+
+    @contextmanager
+    def averaging(self) -> Iterator[None]:
+        """Mark a block in which the rule changes the weights between two steps."""
+        before = self._probe.read()
+        yield
+        self._remember()
+        self._early = None
+        self._unaveraged = before
+
     def _follow_rule(self, before: Reading) -> None:
         """Update the baseline so that changes since `before` are not attributed to the script."""
         old = before.get()
@@ -178,11 +195,11 @@ class ReplacedWeights:
         """Sample the weights after an optimizer step and its exchange."""
         self._remember()
         before = self._before
-        if self._step_goes_on:
+        if self.is_in_step:
             # Each of several optimizers moves only some weights, so their steps count as one.
             before, _ = self._steps.pop()
         self._steps.append((before, self._after))
-        self._step_goes_on = not ran_rule
+        self.is_in_step = not ran_rule
 
     def before_first_epoch(self, trains: bool) -> None:
         """Synchronize loaded weights if no worker has stepped yet. All ranks must call this."""
@@ -243,6 +260,8 @@ class ReplacedWeights:
         """Return which parameters were replaced, and the size of the change, given a new sample."""
         if torch.equal(now.get(), self._after.get()):
             return [], 0.0
+        if self._unaveraged is not None and torch.equal(now.get(), self._unaveraged.get()):
+            return [], 0.0  # The script has restored a backup, for example after evaluating an EMA.
         is_replaced, size = edits.judge(
             values_of(self._after),
             values_of(now),

@@ -19,7 +19,8 @@ is evaluated one step later to avoid a GPU synchronization.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from torch.optim import Optimizer
 
@@ -67,6 +68,21 @@ class LocalWeights:
         assert self.replaced is not None
         if self.replaced.meet():
             self.masters.follow_weights()
+
+    def can_average(self) -> bool:
+        """Return whether the module holds the weights that the last complete step has left."""
+        assert self.replaced is not None
+        return not (self.replaced.is_in_step or self.replaced.has_loaded())
+
+    @contextmanager
+    def averaging(self) -> Iterator[None]:
+        """Mark a block in which the rule averages the weights between two steps."""
+        assert self.replaced is not None
+        self._replica.collect_parameters()
+        with self.replaced.averaging():
+            yield
+            self._replica.publish_parameters()
+        self.masters.follow_weights()
 
     def before_update(self, optimizer: Optimizer | None, *, runs_rule: bool) -> None:
         """Run the checks before an optimizer update. With `runs_rule`, this may be collective.

@@ -57,7 +57,8 @@ def train(checkpoint=None):
         optimizer.step()
     inputs, targets = batch(10, 200)
     with torch.no_grad():
-        result["loss"] = mse_loss(module.eval()(inputs), targets).item()
+        # A copy keeps this worker's weights, which the release evaluated without averaging them.
+        result["loss"] = mse_loss(copy.deepcopy(module).eval()(inputs), targets).item()
     return result | {"weights": copy.deepcopy(module.state_dict())}
 
 

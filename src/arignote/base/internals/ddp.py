@@ -123,6 +123,9 @@ class Reducer(Protocol):
     def before_forward(self, inputs: Any) -> None:
         """Handle the start of a forward pass that has gradients enabled."""
 
+    def before_inference(self) -> None:
+        """Handle the start of a forward pass without gradients."""
+
     def expect_backward(self) -> None:
         """Record that the gradients of the next backward pass must be synchronized."""
 
@@ -272,8 +275,11 @@ def patches_of_ddp(
 
     def wrap_forward(original: Any) -> Any:
         def before_forward(ddp: Any, /, *inputs: Any, **named: Any) -> Any:
-            if torch.is_grad_enabled() and type(vars(ddp).get("reducer")) is _StandIn:
-                ddp.reducer.ours.before_forward((inputs, named))
+            if type(vars(ddp).get("reducer")) is _StandIn:
+                if torch.is_grad_enabled():
+                    ddp.reducer.ours.before_forward((inputs, named))
+                else:
+                    ddp.reducer.ours.before_inference()
             return original(ddp, *inputs, **named)
 
         return not_compiled(before_forward)

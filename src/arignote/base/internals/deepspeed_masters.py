@@ -10,11 +10,14 @@ from typing import Any, NamedTuple
 from arignote.base.internals.deepspeed import stored_part
 from arignote.base.lazy import torch
 
-_OF_STAGE_2 = "bit16_groups bit16_groups_flat partition_size update_lp_params"
+_OF_STAGE_2 = """
+    bit16_groups bit16_groups_flat parallel_partitioned_bit16_groups partition_size update_lp_params
+"""
 _OF_STAGE_3 = """
     sub_group_to_group_id checkpoint_event_prologue checkpoint_event_epilogue
     _reassign_or_swap_out_partitioned_parameters
 """
+_SAMPLED_ELEMENTS = 1024
 
 
 class Partition(NamedTuple):
@@ -67,6 +70,33 @@ def _spans(zero: Any, index: int) -> list[slice]:
     places = sorted((one.storage_offset() - first, one.numel()) for one in zero.bit16_groups[index])
     spans = (slice(max(start, 0), min(start + length, size)) for start, length in places)
     return [span for span in spans if span.start < span.stop]
+
+
+def model_holds_masters(zero: Any) -> bool:
+    """Return whether `copy_to_model` would neither undo a script's write nor free its parameters.
+
+    The model's own copy of this worker's partition must equal the master weights, and the script
+    must not have gathered any parameters that stage 3 would release.
+    """
+    if _is_stage_3(zero):
+        parameters = [one for group in zero.fp16_groups for one in group]
+        if any(one.ds_status.name != "NOT_AVAILABLE" and not one.ds_persist for one in parameters):
+            return False
+        stored = [list(filter(len, map(stored_part, group))) for group in zero.fp16_groups]
+    else:
+        rank = zero.dp_process_group.rank()
+        stored = [
+            [parts[rank][span] for span in _spans(zero, index)]
+            for index, parts in enumerate(zero.parallel_partitioned_bit16_groups)
+        ]
+    for flat, (_, spans), parts in zip(flat_tensors(zero), partitions(zero), stored, strict=True):
+        for span, part in zip(spans, parts, strict=True):
+            master = flat.detach()[span]
+            # A sample is enough, and avoids copying an offloaded partition to the GPU.
+            stride = len(part) // _SAMPLED_ELEMENTS | 1
+            if not torch.equal(master[::stride].to(part.dtype).cpu(), part[::stride].cpu()):
+                return False
+    return True
 
 
 def copy_to_model(zero: Any) -> None:

@@ -267,6 +267,11 @@ def running_reduction() -> Reduction | None:
     return None
 
 
+def is_gathered(holder: Any) -> bool:
+    """Return whether the module currently holds a gathered copy of this parameter's shards."""
+    return bool(holder.sharded_state.name != "SHARDED")
+
+
 def is_offloaded(holder: Any) -> bool:
     """Return whether FSDP offloads this parameter's gradient to the CPU."""
     return bool(holder.offload_to_cpu)

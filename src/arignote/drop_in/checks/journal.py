@@ -3,7 +3,7 @@
 DDP makes every worker run the same synchronizing backward passes and the same collectives, so their
 counts form a `Position` that is comparable across workers. Each update (a *note*) contains the
 sender's position, its current activity, its last save, and the steps that it has started since its
-previous update. `desync.py` and `skips.py` use these updates.
+previous update. `desync.py`, `skips.py` and `evaluation/vote.py` use these updates.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from arignote.comm.base import Communicator
 from arignote.comm.notes import Notes, Topic
@@ -53,6 +53,8 @@ class Worker:
     """The collective that the worker is waiting in, `LEFT_GROUP`, `ENDED`, or an empty string."""
     last_save: int = 0
     """The sequence number of the worker's last collective that was part of a checkpoint save."""
+    forwards: int = 0
+    """The forward passes with gradients since the last synchronizing backward pass."""
 
     @property
     def has_left(self) -> bool:
@@ -65,6 +67,9 @@ class Journal:
 
     Args:
         on_step: called with the rank and the entry for every step of every worker.
+
+    Attributes:
+        on_news: called with a peer's rank and each value that the peer has passed to `exchange`.
     """
 
     def __init__(self, comm: Communicator, on_step: Callable[[int, StepEntry], None]) -> None:
@@ -75,7 +80,8 @@ class Journal:
         self._on_step = on_step
         self._steps: list[StepEntry] = []
         self._sent_at = time.monotonic()
-        self._told: tuple[Position, str] | None = None
+        self._told: tuple[Position, str, int] | None = None
+        self.on_news: Callable[[int, Any], None] = lambda *_: None
         self._awaited: Worker | None = None
 
     def advance(self, *, passes: int = 0, collectives: int = 0) -> None:
@@ -83,6 +89,8 @@ class Journal:
         last = self.own.position
         self.own.position = Position(last.passes + passes, last.collectives + collectives)
         self.own.doing = ""
+        if passes:
+            self.own.forwards = 0
 
     def add(self, step: StepEntry) -> None:
         """Record a step of this worker, and send the recorded steps if an update is due."""
@@ -96,13 +104,17 @@ class Journal:
         self.own.doing = doing
         self.exchange()
 
-    def exchange(self) -> None:
-        """Send any new progress and read the updates that have arrived, without blocking."""
+    def exchange(self, news: Any = None) -> None:
+        """Send any new progress and read the updates that have arrived, without blocking.
+
+        Args:
+            news: a JSON value to send along, for the peers' `on_news`.
+        """
         self._sent_at = time.monotonic()
-        state = self.own.position, self.own.doing
-        if self._steps or state != self._told:
+        state = self.own.position, self.own.doing, self.own.forwards
+        if self._steps or state != self._told or news:
             self._told = state
-            self.notes.send(self._others, [*state, self.own.last_save, self._steps])
+            self.notes.send(self._others, [*state, self.own.last_save, self._steps, news])
             self._steps.clear()
         self.read()
 
@@ -115,8 +127,10 @@ class Journal:
             if peer is self._awaited:
                 continue
             while note := self.notes.take(peer.rank):
-                position, peer.doing, peer.last_save, steps = note.value
+                position, peer.doing, peer.forwards, peer.last_save, steps, news = note.value
                 peer.position = Position(*position)
+                if news:
+                    self.on_news(peer.rank, news)
                 for module, number, rate, at in steps:
                     self._on_step(peer.rank, StepEntry(module, number, rate, Position(*at)))
 

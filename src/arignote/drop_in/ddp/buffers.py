@@ -98,6 +98,26 @@ def broadcast_at_start(buffers: Sequence[Tensor], comm: Communicator) -> None:
     broadcast_differing_(dense, comm, _WHAT)
 
 
+def broadcast_now(module: nn.Module, ignored: Set[str], comm: Communicator) -> None:
+    """Give the module worker 0's current buffers, as DDP would. All ranks must call this.
+
+    A buffer is left alone if the workers do not all have it with the same shape and dtype.
+    """
+    present = _present(module, ignored)
+    own = [f"{name} {buffer.dtype} {buffer.shape}" for name, buffer in present.items()]
+    common = set(own).intersection(*comm.allgather_object(own, _WHAT))
+    buffers = dict(zip(own, present.values(), strict=True))
+    if common:
+        # A buffer that was made in inference mode can be written only in that mode.
+        with torch.inference_mode():
+            broadcast_differing_([buffers[kind] for kind in sorted(common)], comm, _WHAT)
+
+
+def _present(module: nn.Module, ignored: Set[str]) -> dict[str, Tensor]:
+    found = buffers_of(module).items()
+    return {name: buffer for name, buffer in found if name not in ignored and _is_plain(buffer)}
+
+
 def follow_worker_0(
     module: nn.Module, notes: Notes, ignored: Set[str], slots: Slots | None = None
 ) -> Sender | Receiver:
@@ -168,14 +188,7 @@ class _Buffers:
     def present(self) -> dict[str, Tensor]:
         """Return the module's current buffers, except ignored and unsupported ones."""
         module = self._module()
-        if module is None:
-            return {}
-        found = buffers_of(module).items()
-        return {
-            name: buffer
-            for name, buffer in found
-            if name not in self._ignored and _is_plain(buffer)
-        }
+        return {} if module is None else _present(module, self._ignored)
 
     def look(self, step: int, skipped: Set[str] = frozenset()) -> _Look:
         """Record the current values of the buffers that are due for a check in this step."""

@@ -18,6 +18,7 @@ from arignote.drop_in import unsupported
 from arignote.drop_in.ddp import mismatched_buffers, start
 from arignote.drop_in.ddp.buffers import broadcast_at_start
 from arignote.drop_in.ddp.steps import Steps
+from arignote.drop_in.evaluation.triggers import AVERAGES_TO_EVALUATE
 from arignote.drop_in.tracking import optimizers, workers
 from arignote.replica.buffers import buffers_of
 from arignote.replica.gradients.products import nodes_of
@@ -87,7 +88,7 @@ class Reducer:
         for optimizer in list(optimizers.created):
             self._steps.optimizers.offer(optimizer)
         if not self._steps.trickles_between_hosts or session.replica.has_synchronized_layers:
-            session.warn(_description(session))
+            session.warn(_description(self._steps))
 
     @property
     def steps(self) -> Steps | None:
@@ -99,6 +100,11 @@ class Reducer:
         """Pass the inputs of a forward pass to the module's step tracker, if there is one."""
         if (steps := self.steps) is not None:
             steps.before_forward(inputs)
+
+    def before_inference(self) -> None:
+        """Report a forward pass without gradients, which may start an evaluation."""
+        if (steps := self.steps) is not None and steps.evaluations is not None:
+            steps.evaluations.before_inference()
 
     def expect_backward(self) -> None:
         """Record that the next backward pass should synchronize the workers."""
@@ -138,7 +144,8 @@ def _start(ddp: Any, kept: set[int] | None = None) -> Session:
     return start.session_for(ddp.module, call, _rule(), kept=kept)
 
 
-def _description(session: Session) -> str:
+def _description(steps: Steps) -> str:
+    session = steps.session
     rule = session.rule
     size = session.comm.size
     parameters = sum(parameter.numel() for parameter in session.replica.trained)
@@ -152,10 +159,12 @@ def _description(session: Session) -> str:
         )
     effects, own = [], "Each worker evaluates and saves its own weights, which do not include"
     if rule.options.steps_apart > 1:
-        steps = rule.options.steps_apart
+        period = rule.options.steps_apart
         effects.append(
-            f"{own} the other workers' progress since the last sync (every {steps:,.0f} steps)."
+            f"{own} the other workers' progress since the last sync (every {period:,.0f} steps)."
         )
+    elif steps.evaluations is not None:
+        effects.append(AVERAGES_TO_EVALUATE)
     elif rule.weights_are_local:
         effects.append(f"{own} the other workers' most recent steps.")
     if rule.weights_are_local and session.replica.has_synchronized_layers:

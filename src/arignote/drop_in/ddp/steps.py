@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Iterator, Mapping, Set
+from contextlib import contextmanager
 from operator import attrgetter
 from typing import Any
 
@@ -20,8 +21,9 @@ from arignote.drop_in.checks.desync import Progress
 from arignote.drop_in.checks.same_optimizers import OptimizerCheck
 from arignote.drop_in.checks.sharded_optimizers import DividedUpdates
 from arignote.drop_in.checks.weight_check import FrozenCheck, mail
-from arignote.drop_in.ddp.buffers import Receiver, Sender, follow_worker_0
+from arignote.drop_in.ddp.buffers import Receiver, Sender, broadcast_now, follow_worker_0
 from arignote.drop_in.ddp.pass_start import PassStart
+from arignote.drop_in.evaluation.triggers import Evaluations
 from arignote.drop_in.frameworks import trainer
 from arignote.drop_in.shares import weighted_gradients
 from arignote.drop_in.shares.shares import WeightedSteps
@@ -32,6 +34,7 @@ from arignote.drop_in.tracking import collectives
 from arignote.drop_in.tracking.optimizer_order import Optimizers
 from arignote.drop_in.tracking.optimizers import open_steps
 from arignote.drop_in.unsupported import sharding
+from arignote.replica.base import Replica
 from arignote.replica.views import optimized
 from arignote.rules.slots import Slots
 from arignote.session.entry_point import EntryPoint
@@ -45,7 +48,8 @@ from arignote.session.shares import Weighting, division_for
 class Steps(EntryPoint):
     """Handles the events of each training step for one DDP module and its session.
 
-    The methods from `before_forward` to `after_rule` are listed in the order of a step.
+    The methods from `before_forward` to `after_rule` are listed in the order of a step. Those from
+    `trained_ids` to `make_up_step` implement `Model` in `evaluation/triggers.py`.
     """
 
     def __init__(self, session: Session) -> None:
@@ -57,6 +61,9 @@ class Steps(EntryPoint):
         self._progress = collectives.progress
         self._slots: Slots | None = None
         self._buffers: Sender | Receiver | None = None
+        self._ignored_buffers: Set[str] = frozenset()
+        self.evaluations: Evaluations | None = None
+        """Averages the weights before an evaluation; None unless `trickle` has several senders."""
         self._divided: DividedUpdates | None = None
         self._weighted = _weighted_steps(session)
         self._meter: Meter | None = None
@@ -127,6 +134,8 @@ class Steps(EntryPoint):
         if slots is not None:
             progress.slots.append(slots)
             on_close.append(lambda _: progress.slots.remove(slots))
+            self.evaluations = Evaluations(self, self.session.rule, slots, progress, number)
+            self.session.attachment.hooks.append(self.evaluations.listener)
         else:
             progress.skips.add(number, self._make_skipped_step)
             on_close.append(lambda _: progress.skips.after_rule(number))
@@ -136,6 +145,7 @@ class Steps(EntryPoint):
         session = self.session
         if session.comm.size == 1:
             return
+        self._ignored_buffers = ignored
         notes = Notes(session.comm, Topic.BUFFERS)
         self._buffers = follow_worker_0(session.module, notes, ignored, self._slots)
         session.attachment.on_leave.append(self._buffers.end)
@@ -146,6 +156,8 @@ class Steps(EntryPoint):
         session = self.session
         if session.backward is not None:
             self._set_no_sync()
+        if self.evaluations is not None:
+            self.evaluations.before_forward()
         if self.optimizers.has_strangers:
             for steps in self.optimizers.adopt_masters():
                 self._make_missed_steps(steps)
@@ -173,6 +185,8 @@ class Steps(EntryPoint):
         session = self.session
         self._pass.begun = None
         session.loops.is_in_step = True
+        if self.evaluations is not None:
+            self.evaluations.awaits_backward = False
         if self._divided is not None:
             self._divided.on_pass()
         if self._is_expecting:
@@ -236,6 +250,8 @@ class Steps(EntryPoint):
     def after_step(self, step: Step) -> None:
         record = self.session.record
         self.optimizers.after_step(step.optimizer)
+        if self.evaluations is not None:
+            self.evaluations.awaits_backward = False
         self._pass.end()
         if not step.runs_rule:
             return
@@ -262,6 +278,30 @@ class Steps(EntryPoint):
         rounds = self.session.record.rule_steps if self._slots is None else self._slots.rounds
         if warning := self._buffers.after_step(rounds, self.session.recorder.wire_bytes):
             logger.warning(warning)
+
+    def trained_ids(self) -> set[int]:
+        """Return the ids of the trained parameters."""
+        return set(map(id, self.session.replica.trained))
+
+    def can_average(self) -> bool:
+        """Return False during a step, and if the script has loaded other weights."""
+        weights = self.session.weights
+        return weights is not None and not self.session.is_updating and weights.can_average()
+
+    @contextmanager
+    def averaging(self) -> Iterator[Replica]:
+        """Yield the weights, and then update their masters and broadcast worker 0's buffers."""
+        session = self.session
+        assert session.weights is not None
+        with session.weights.averaging():
+            yield session.replica
+        session.record.checksums.clear()
+        if self._buffers is not None:
+            broadcast_now(session.module, self._ignored_buffers, session.comm)
+
+    def make_up_step(self) -> None:
+        """Run the rule without an optimizer update."""
+        Session.step_without_update([self.session])
 
     def _count_pass(self) -> None:
         """Count the current backward pass as the one that synchronizes the workers."""

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from arignote.base import accelerator, internals, rule_names
-from arignote.base.internals.fsdp import is_creating_state
+from arignote.base.internals.fsdp import is_creating_state, is_gathered
 from arignote.comm.link_rate import find_link_rate
 from arignote.config.rule_spec import RuleSpec
 from arignote.drop_in.ddp import start
@@ -132,6 +132,8 @@ class ShardedSteps(Steps):
 
         The optimizer step waits for this read, and would otherwise wait for the whole pass.
         """
+        if self.evaluations is not None:
+            self.evaluations.awaits_backward = False
         if self._has_read:
             return
         self._has_read = True
@@ -197,6 +199,14 @@ class ShardedSteps(Steps):
             self._link.end_pass(super().after_backward)
         else:
             super().after_backward()
+
+    def trained_ids(self) -> set[int]:
+        return {id(shard.parameter()) for shard in self.shards}
+
+    def can_average(self) -> bool:
+        self.follow_shards()
+        # FSDP would go on using the gathered copy, which the averaging does not change.
+        return not any(is_gathered(shard.holder) for shard in self.shards) and super().can_average()
 
     def ignores(self, step: Step) -> bool:
         # Only bsp allows a step within backward, and has averaged its gradient by then.

@@ -22,6 +22,7 @@ from arignote.base.rule_names import rule_option
 from arignote.drop_in.checks import unused_rule
 from arignote.drop_in.checks.inputs import report_inputs
 from arignote.drop_in.checks.same_optimizers import OptimizerCheck
+from arignote.drop_in.evaluation.triggers import AVERAGES_TO_EVALUATE
 from arignote.drop_in.fsdp import first_use, hosts, with_qsgd
 from arignote.drop_in.fsdp.loads import loads
 from arignote.drop_in.fsdp.model import Model, models, unit_of
@@ -56,6 +57,9 @@ def _before_forward(module: nn.Module, inputs: Any) -> None:
     model = unit.model
     _complete_loads(model)
     if not torch.is_grad_enabled():
+        for steps in _steps_of([model]):
+            if steps.evaluations is not None:
+                steps.evaluations.before_inference()
         return
     report_inputs(module, inputs)
     for steps in _steps_of([model]):
@@ -249,6 +253,8 @@ def _description(some: Sequence[Model], steps: ShardedSteps) -> str:
     if narrow := next(filter(None, (shard.wire_dtype for shard in steps.shards)), None):
         text += f", sending gradients as {str(narrow).removeprefix('torch.')} like FSDP does"
     own = "Each host evaluates its own weights, and checkpoints contain the first host's weights."
+    if steps.evaluations is not None:
+        own = AVERAGES_TO_EVALUATE
     return wording.takes_over([own] if session.rule.weights_are_local else [], session.name, text)
 
 

@@ -88,8 +88,11 @@ class Route:
         yield Pause.WILL_END_ALONE, work
         work.wait()
 
-    def sum_(self, values: Tensor, code: GradientCodec, seed: Callable[[], int]) -> Sum:
-        """Sum `values` over all workers in place, with a bitwise identical result on each."""
+    def sum_(self, values: Tensor, code: GradientCodec, seed: Callable[[], int]) -> _Stages:
+        """Sum `values` over all workers in place, with a bitwise identical result on each.
+
+        The generator returns the messages from which it has decoded the sum.
+        """
         parts = self.hosts if self.hosts > 2 else 1
         rows = parts * -(-len(values) // (BLOCK * self._lanes * parts))
         between_hosts = self._sum_in_parts if self.hosts > 2 else self._swap
@@ -99,6 +102,7 @@ class Route:
             messages = self._gather_within_host(messages)
         for summands, out in zip(messages, torch.split(values, rows * BLOCK), strict=False):
             code.decode(summands, out)
+        return messages
 
     def _swap(
         self, values: Tensor, rows: int, code: GradientCodec, seed: Callable[[], int]

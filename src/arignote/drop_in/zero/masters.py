@@ -19,6 +19,7 @@ from arignote.replica.base import Replica, shapes_of
 from arignote.replica.groups import Groups
 
 _COMPILED_ADAMS = ("FusedAdam", "DeepSpeedCPUAdam")
+_SAMPLED_ELEMENTS = 4096
 
 
 def unsupported_feature(engine: Any) -> str:
@@ -72,6 +73,8 @@ class Masters(Replica):
             # For SGD itself the rule would read the gradients, which ZeRO frees during its step.
             kind = type("SGD", (SGD,), {})
         self.optimizer = object.__new__(kind)
+        self._last_sample: list[Tensor] = []
+        """A sample of the master weights from when they were last copied to the model."""
         self.detach()
         self.shapes = shapes_of(self.attach())
         self.detach()
@@ -112,10 +115,23 @@ class Masters(Replica):
         self.optimizer.param_groups, self.optimizer.state = [], {}  # type: ignore[assignment]
         self._known = Groups((), ())
 
+    def are_in_model(self) -> bool:
+        """Return whether no step is running, and the script has left the model's weights alone."""
+        if self._views or not deepspeed_masters.model_holds_masters(self._zero):
+            return False
+        # In fp32, the master weights may share their memory with the model's parameters.
+        return all(map(torch.equal, self._sample(), self._last_sample))
+
+    def _sample(self) -> list[Tensor]:
+        flats = deepspeed_masters.flat_tensors(self._zero)
+        # The padding may contain NaN. Nothing here waits for the GPU.
+        return [flat.detach()[:: len(flat) // _SAMPLED_ELEMENTS | 1].nan_to_num() for flat in flats]
+
     def copy_to_model(self) -> None:
         """Copy the master weights into the model's parameters."""
         with torch.no_grad():
             deepspeed_masters.copy_to_model(self._zero)
+        self._last_sample = self._sample()
 
     def _tensors(self) -> list[Tensor]:
         return self._views

@@ -7,13 +7,16 @@ model again. A step that DeepSpeed skips after an overflow is still a round of t
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache, partial
 from statistics import fmean
 from typing import Any, TypeVar
 
 import torch
 
+from arignote.base import internals
+from arignote.base.internals import deepspeed
 from arignote.base.log import logger
 from arignote.base.outage import timeout_for_outage
 from arignote.base.step_numbers import continue_after, pass_count, step_name, step_number
@@ -22,6 +25,7 @@ from arignote.comm.link_rate import find_link_rate
 from arignote.comm.process_groups import ProcessGroups
 from arignote.config.exchange_spec import exchange_spec
 from arignote.config.rule_spec import RuleSpec
+from arignote.drop_in.evaluation.triggers import Evaluations
 from arignote.drop_in.frameworks import trainer
 from arignote.drop_in.groups import process_group
 from arignote.drop_in.qsgd.report import QsgdReporter
@@ -82,6 +86,8 @@ class Trickling:
         self._link = self._driver.share_link(self._host)
         progress.slots.append(slots)
         process().rules_without_session.append(self)
+        self.evaluations = Evaluations(self, self.rule, slots, progress, self._number)
+        _watch_passes()
         trainer.count_tokens_alone()
         waits = TrickleWaits(self.rule).since_last_call
         remedies = Remedies(takes_shares=False)
@@ -93,6 +99,7 @@ class Trickling:
         Args:
             check: compares the hosts' weights before the update.
         """
+        self.evaluations.awaits_backward = False
         self._masters.attach()
         try:
             meter().timed("exchange", self._before_update)
@@ -134,11 +141,39 @@ class Trickling:
         with torch.no_grad():
             self.rule.step(self._masters, StepInput(1.0))
         self.slots.after_step()
-        self._masters.copy_to_model()
+        self._publish(sent_before)
         recorder.steps += 1
-        QsgdReporter.total_bytes += (recorder.wire_bytes - sent_before) * self._host.size
         if (announcement := self.rule.exchange.announce()) and self._is_first:
             logger.warning(announcement["message"])
+
+    def _publish(self, sent_before: int) -> None:
+        self._masters.copy_to_model()
+        QsgdReporter.total_bytes += (self.rule.recorder.wire_bytes - sent_before) * self._host.size
+
+    def trained_ids(self) -> set[int]:
+        """Return the ids of the engine's trained parameters."""
+        engine = self.engine()
+        parameters = () if engine is None else engine.module.parameters()
+        return {id(parameter) for parameter in parameters if parameter.requires_grad}
+
+    def can_average(self) -> bool:
+        """Return False during a step, and if the script has loaded or gathered any weights."""
+        return self._masters.are_in_model()
+
+    @contextmanager
+    def averaging(self) -> Iterator[Masters]:
+        """Yield the master weights, and then copy them to the model. All ranks must call this."""
+        sent_before = self.rule.recorder.wire_bytes
+        self._masters.attach()
+        try:
+            yield self._masters
+            self._publish(sent_before)
+        finally:
+            self._masters.detach()
+
+    def make_up_step(self) -> None:
+        """Run the rule without an optimizer update."""
+        self.rule.step(self._masters, StepInput(1.0))
 
     def leave_alone(self) -> None:
         """Deliver the messages that the peers still need, before this process exits."""
@@ -155,6 +190,7 @@ class Trickling:
     def close(self) -> None:
         """End the rule and free its state. All ranks must call this."""
         self.is_closed = True
+        self.evaluations.listener.remove()
         process().rules_without_session.remove(self)
         self._progress.slots.remove(self.slots)
         self.rule.finish(self._masters)
@@ -162,6 +198,35 @@ class Trickling:
         self._peers.close()
         self._host.close()
         self._driver.free()
+
+
+@cache
+def _watch_passes() -> None:
+    deepspeed.replace("DeepSpeedEngine.forward", _forward)
+    deepspeed.replace("DeepSpeedEngine.backward", _backward)
+
+
+def _forward(original: Callable[..., T], engine: Any, /, *inputs: Any, **named: Any) -> T:
+    _before_pass(engine, is_forward=True)
+    return original(engine, *inputs, **named)
+
+
+def _backward(original: Callable[..., T], engine: Any, /, *more: Any, **named: Any) -> T:
+    _before_pass(engine, is_forward=False)
+    return original(engine, *more, **named)
+
+
+@internals.not_compiled
+def _before_pass(engine: Any, *, is_forward: bool) -> None:
+    for trickling in process().rules_without_session:
+        if trickling.engine() is not engine:
+            continue
+        if not is_forward:
+            trickling.evaluations.awaits_backward = False
+        elif torch.is_grad_enabled():
+            trickling.evaluations.before_forward()
+        else:
+            trickling.evaluations.before_inference()
 
 
 def end_replaced(module: torch.nn.Module) -> None:

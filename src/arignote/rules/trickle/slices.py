@@ -117,6 +117,15 @@ class Slices:
         """Return a view of this sender's error feedback for the elements `start` to `stop`."""
         return _between(self._on_host(), self._first, start, stop)
 
+    def move_remainder(self, target: torch.Tensor, start: int) -> None:
+        """Add this sender's error feedback to `target`, which begins at element `start`.
+
+        The added elements are then reset to zero.
+        """
+        own = self.part(start, start + len(target))
+        _between(target, start, self._first, self._first + len(self.remainder)).add_(own.to(target))
+        own.zero_()
+
     def state_dict(self) -> dict[str, Any]:
         """Return this sender's error feedback buffer and the index of its first element."""
         return {"first": self._first, "values": self.remainder}

@@ -45,10 +45,11 @@ class Transport:
 
     def __init__(self, comm: Communicator, host_comm: Communicator | None, link_mbit: int) -> None:
         self._comm = comm
-        self._host_comm: Communicator | None = None
+        self.host_comm: Communicator | None = None
+        """The workers that form one sender together with this worker, if there are several."""
         first = comm.rank
         if host_comm is not None and host_comm.size > 1:
-            self._host_comm = host_comm
+            self.host_comm = host_comm
             first = comm.neighbors[0]
         self.firsts: list[int] = comm.allgather_object(first, "the start of trickle")
         """For each worker, the rank of the worker that sends its messages."""
@@ -143,10 +144,10 @@ class Transport:
         Args:
             timer: returns the step's computation time once the GPU has finished the step.
         """
-        if self._host_comm is None:
+        if self.host_comm is None:
             gather.flags[self.sender] = flags
         else:
-            gather.flags[self.sender] = self._host_comm.allreduce_scalars(flags, what) > 0
+            gather.flags[self.sender] = self.host_comm.allreduce_scalars(flags, what) > 0
         self.in_flight.append(gather)
         if not self.uses_network:
             return 0
@@ -254,11 +255,11 @@ class Transport:
             self.background.wait()
         if gather.means is not None:
             self.gathers.wait(gather.means, what)
-        if self._host_comm is not None:
+        if self.host_comm is not None:
             # The worker that uses the network must time out first, since it knows who is missing.
-            self._host_comm.timeout_seconds = 2 * self._comm.timeout_seconds
-            self._host_comm.broadcast_(gather.with_mean, what)
-            self._host_comm.timeout_seconds = self._comm.timeout_seconds
+            self.host_comm.timeout_seconds = 2 * self._comm.timeout_seconds
+            self.host_comm.broadcast_(gather.with_mean, what)
+            self.host_comm.timeout_seconds = self._comm.timeout_seconds
         gather.has_arrived = True
         leaving = gather.leaving.tolist()
         if any(leaving) and not all(leaving):

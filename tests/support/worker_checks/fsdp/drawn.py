@@ -30,6 +30,10 @@ from torch.distributed.tensor import distribute_tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
+from arignote.drop_in.evaluation import quantized_sum
+
+# The checks compare weights closely, also after an evaluation has averaged them.
+quantized_sum.BITS = 32
 AXES = {
     "width": (7, 8, 13),
     "mesh": ("flat", "hybrid", "sliced"),

@@ -1,0 +1,19 @@
+"""Under trickle, all hosts have the same weights whenever they evaluate a DeepSpeed engine."""
+
+import pytest
+from deepspeed_runs import NEEDS_DEEPSPEED, VERSIONS, run, stages
+
+pytestmark = [*NEEDS_DEEPSPEED, pytest.mark.slow]
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_each_stage_averages_its_master_weights(cli, version):
+    cases = [
+        "averages,stage=1",
+        "averages,stage=2,dtype=bf16,offload,round_robin_gradients",
+        "averages,stage=3,dtype=bf16,init,offload,parameters",
+        *stages("leaves_loaded_weights", "23"),
+        *stages("only_one_host_evaluates", "23"),
+        "leaves_gathered_weights",
+    ]
+    run(cli, "aabb", "trickle:one_in=15,delay=2", cases, program="evaluating.py", version=version)

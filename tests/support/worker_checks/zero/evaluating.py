@@ -1,0 +1,66 @@
+"""Cases for `loops.py` in which a DeepSpeed engine is evaluated under trickle."""
+
+from functools import partial
+
+import loops
+import torch
+import torch.distributed as dist
+from deepspeed.runtime.zero import GatheredParameters
+from loops import weights_of
+from trickling import build, check_learned, count_models, loss_of, own_half, run_case, train
+
+from arignote.drop_in.evaluation import vote
+
+vote.LONG_SECONDS = 3600  # A vote that nobody declines must fail the test.
+
+
+def averages(stage, **options):
+    engine = build(stage, **options)
+
+    def predict():
+        with torch.no_grad():
+            loss_of(engine, 1000)
+
+    for trigger in engine.eval, predict, engine.module.eval:
+        engine.train()
+        assert count_models(train(engine, 20)) == 2
+        trigger()
+        assert count_models(engine) == 1
+    check_learned(engine)
+    return {}
+
+
+def leaves_loaded_weights(stage):
+    engine = train(build(stage), 8)
+    parameters = list(engine.module.parameters())
+    with GatheredParameters(parameters, modifier_rank=0):
+        for parameter in parameters:
+            parameter.data.fill_(0.5)
+    engine.eval()
+    assert weights_of(engine.module).eq(0.5).all()
+    return {}
+
+
+def leaves_gathered_weights():
+    engine = train(build(3), 8)
+    with GatheredParameters(list(engine.module.parameters())):
+        engine.eval()
+        assert engine.module[0].weight.numel()
+    return {}
+
+
+def only_one_host_evaluates(stage):
+    engine = build(stage)
+    for waits in False, True:
+        engine.train()
+        train(engine, 8)
+        if not own_half():
+            engine.eval()
+        if waits:
+            dist.barrier()
+    assert count_models(engine) == 2
+    return {}
+
+
+if __name__ == "__main__":
+    loops.main({name: partial(run_case, case) for name, case in globals().items()})
