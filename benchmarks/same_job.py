@@ -67,7 +67,7 @@ turn does not count, because no message is on its way after a pause."""
 _CONTROLS = "alone", "limit"
 _MOST_SECONDS = 3600
 
-_FILL_CACHES = """
+FILL_CACHES = """
 import compileall, arignote
 from arignote.rules.trickle.passes import with_numba as trickle
 from arignote.drop_in.qsgd import with_numba as qsgd
@@ -193,7 +193,7 @@ _results = click.option("--results", type=click.Path(path_type=Path), default=RE
 @_results
 def measure(data: Path, runs: tuple[str, ...], results: Path) -> None:
     """Execute the runs that have no result yet."""
-    subprocess.run([sys.executable, "-c", _FILL_CACHES], check=True)
+    subprocess.run([sys.executable, "-c", FILL_CACHES], check=True)
     for run in PLAN:
         job = run.partition("/")[0]
         if run not in stored(results) and (not runs or {run, job} & set(runs)):
@@ -233,7 +233,7 @@ def table(results: Path) -> None:
 @click.option("--python", default=sys.executable, help="The Python whose Arignote runs.")
 def profile(data: Path, python: str) -> None:
     """Break down the steady-state step time of `auto` and of the no-communication baseline."""
-    subprocess.run([python, "-c", _FILL_CACHES], check=True)
+    subprocess.run([python, "-c", FILL_CACHES], check=True)
     controller = shlex.join([sys.executable, str(HERE), "take-turns", str(data), python])
     output, *_ = in_lab(controller, data, is_copied=True)
     found = json.loads(re.search(r"TURNS (.*)", output)[1])

@@ -36,11 +36,11 @@ class RunError(Exception):
     """A benchmark run failed to produce a result."""
 
 
-def result_of(run: Run, data: Path) -> Result:
-    """Execute a benchmark run and return its workers' measurements."""
+def result_of(run: Run, data: Path, source: Path = ROOT / "src") -> Result:
+    """Execute a run with the Arignote in `source`, and return its workers' measurements."""
     with TemporaryDirectory(prefix="arignote-links-") as name:
         folder = Path(name)
-        _launch(run, data, folder)
+        _launch(run, data, folder, source)
         first, *others = (json.loads(one.read_text()) for one in sorted(folder.glob("?.json")))
         if run.part == plan.CURVE:
             return first
@@ -53,13 +53,13 @@ def result_of(run: Run, data: Path) -> Result:
         return first | {"lines": lines}
 
 
-def _launch(run: Run, data: Path, folder: Path) -> None:
+def _launch(run: Run, data: Path, folder: Path, source: Path) -> None:
     script = f"date +%s.%N > {shlex.quote(str(folder / 'launched'))}; "
-    first = shlex.join(_command(run, 0, data, folder))
+    first = shlex.join(_command(run, 0, data, folder, source))
     if run.ratio == plan.LOOPBACK:
         hosts, script = ["1", "10gbit"], script + first
     else:
-        second = shlex.quote(shlex.join(_command(run, 1, data, folder)))
+        second = shlex.quote(shlex.join(_command(run, 1, data, folder, source)))
         script += f"(ssh h1 {second} || kill $$) & {first}; wait $!"
         hosts = ["2", f"{run.mbit:g}mbit"]
     run_lab(run, hosts, script, folder)
@@ -90,14 +90,14 @@ def run_lab(run: Run, hosts: list[str], script: str, folder: Path) -> None:
         raise RunError(f"{run.name} {problem}{ends}")
 
 
-def _command(run: Run, host: int, data: Path, folder: Path) -> list[str]:
+def _command(run: Run, host: int, data: Path, folder: Path, source: Path) -> list[str]:
     """Return the command for one host, with a fixed environment independent of the caller's."""
     variables = {
         "PATH": os.defpath,
         "HOME": str(Path.home()),
         "TMPDIR": str(folder),
-        # The results name the commit of this clone, so its source must be the one that runs.
-        "PYTHONPATH": f"{ROOT / 'src'}:{ROOT / 'benchmarks'}",
+        # The results name a commit, so its source must run instead of the installed package.
+        "PYTHONPATH": f"{source}:{ROOT / 'benchmarks'}",
         "PYTHONUNBUFFERED": "1",
         "OMP_NUM_THREADS": "1",
         "HF_HUB_OFFLINE": "1",

@@ -110,6 +110,9 @@ TRIAL_GPT, TRIAL_RATIO = replace(GPT, steps=330), 3
 PARTS = "sizes", "curve", "whole", "trial", "loss", "more"
 SIZES, CURVE, WHOLE, TRIAL, LOSS, MORE = PARTS
 SIZES_STEPS = 12
+ALL_EVALUATE, FIRST_EVALUATES = "all evaluate", "rank 0 evaluates"
+"""The parts of `benchmarks/evaluation.py`, whose runs evaluate after every `EVALUATION_STEPS`."""
+EVALUATION_STEPS = 50
 
 
 @dataclass(frozen=True)

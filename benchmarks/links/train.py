@@ -293,7 +293,13 @@ def main(run: Run, data: Path, folder: Path) -> None:
     training = Training(run, run.method, data)
     ends = [time.time()]
     saved: list[float] = []
+    evaluates = run.part == plan.ALL_EVALUATE or (run.part == plan.FIRST_EVALUATES and rank == 0)
     for step, _ in enumerate(training.steps(), 1):
+        if evaluates and step % plan.EVALUATION_STEPS == 0:
+            # A single batch keeps the evaluation itself from hiding the cost of starting it.
+            with torch.no_grad():
+                training.job.loss(training.job.model.eval(), torch.arange(run.task.batch))
+            training.job.model.train()
         ends.append(time.time())
         if rank == 0 and run.is_whole and step % plan.CHECKPOINT_STEPS == 0:
             torch.save(training.job.model.state_dict(), folder / f"{len(saved)}.pt")
@@ -307,6 +313,8 @@ def main(run: Run, data: Path, folder: Path) -> None:
         "step_seconds": median(ends[at] - ends[at - 1] for at in range(2, len(ends))),
         "update_seconds": median(training.update_seconds[1:]),
     }
+    if evaluates:
+        result["mean_step_seconds"] = float(np.diff(ends[plan.EVALUATION_STEPS :]).mean())
     if run.is_whole:
         result["saved"] = saved
     elif rank == 0 and run.part != plan.SIZES:
