@@ -8,6 +8,7 @@ import torch
 from thread_communicator import thread_comms
 from torch import nn
 
+from arignote.base.errors import UserError
 from arignote.drop_in.checks import weight_check
 from arignote.drop_in.checks.weight_check import FrozenCheck, Mail
 
@@ -41,6 +42,12 @@ def test_frozen_weights_count_only_if_they_were_equal(lines_of):
     (line,) = lines_of(9, 3)
     assert "between worker 0 on a and worker 1 on b" in line
     assert re.search("frozen weights .* 1.bias, since .* steps 2 and 3\\), .*qsgd instead", line)
+
+
+def test_under_auto_a_divergence_late_in_a_short_run_is_an_error(lines_of, monkeypatch):
+    monkeypatch.setenv("ARIGNOTE_RULE", "auto")
+    with pytest.raises(UserError, match=r"1\.bias, .* training a different model, .*qsgd instead"):
+        lines_of(55, 40)
 
 
 def test_a_long_run_is_still_checked(lines_of):

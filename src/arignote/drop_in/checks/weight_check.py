@@ -175,7 +175,9 @@ class FrozenCheck:
         """Count a synchronizing backward pass, and sample and compare the weights when due."""
         self._passes += 1
         if self._passes == self._next:
-            self._next += min(self._passes, _RARELY)
+            # Nothing checks the steps after the last sample, so `auto` keeps the gaps short.
+            interval = 1 + self._passes // 4 if rule_names.is_chosen_by_auto() else self._passes
+            self._next += min(interval, _RARELY)
             self._take()
         if self._taken:
             self._compare()
