@@ -725,6 +725,8 @@ def train(name, job):
     if isinstance(job, str):
         result = globals()[job]().run()
     else:
+        # These workers have different features on purpose, which could keep `auto` on qsgd.
+        import_module("arignote.drop_in.auto.host_data")._LEAST_SCORE = -float("inf")
         found = drawn_scripts.Training(drawn_scripts.Script(**job), rank).run()
         torch.save(found, f"{name}-{rank}.pt")
         result = {"unexplained": found["unexplained"]}

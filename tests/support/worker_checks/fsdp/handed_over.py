@@ -12,7 +12,7 @@ from sides import HOST, RANK, of_worker_0
 
 from arignote.base import rule_names, wording
 from arignote.base.internals.fsdp import local_tensor
-from arignote.drop_in.auto import trial
+from arignote.drop_in.auto import host_data, trial
 from arignote.drop_in.fsdp import with_qsgd
 from arignote.drop_in.qsgd import report
 from arignote.drop_in.qsgd.step import MeasuredLink, Timing
@@ -99,6 +99,8 @@ def drifting_shards():
 
 def drawn_scripts():
     """Check that the first host learns from the other hosts' data after the switch to `trickle`."""
+    # These hosts have different features on purpose, which could keep `auto` on qsgd.
+    host_data._LEAST_SCORE = -float("inf")
     for _, habits in zip(range(5), drawn.scripts(0), strict=False):
         with decision("switching FSDP(", "trickle", switches=True):
             drawn.disjoint(habits, "auto")
