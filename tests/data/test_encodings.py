@@ -89,4 +89,4 @@ def test_a_stored_run_keeps_its_reader_when_the_user_adds_an_encoding():
     # A resume checks the vocabulary only if the data is the same, and so catches a wrong encoding.
     assert is_same_data(resumed, stored)
     assert not is_same_data("hf:other.csv,reader=2", stored)
-    assert read_like("textfolder:d", "hf:t.csv,reader=3") == "textfolder:d,reader=2"
+    assert read_like("wds:d", "hf:t.csv,reader=3") == "wds:d,reader=2"

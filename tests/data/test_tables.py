@@ -240,7 +240,7 @@ def test_strings_of_digits_may_be_names(reader):
     assert opened("\n".join(rows), "t.jsonl", f",reader={reader}").classes == ("-1", "10", "2")
 
 
-@pytest.mark.parametrize("validation", ["0.3", "train[4:]"])
+@pytest.mark.parametrize("validation", ["0.3,reader=2", "train[4:]"])
 def test_the_validation_is_no_part_of_the_training(validation):
     Path("t.csv").write_text(table())
     assert seen(open_data(f"hf:t.csv,validation={validation}", "none")) == CLEAN

@@ -9,9 +9,10 @@ import unicodedata
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import numpy as np
+from pydantic import Field
 
 from arignote.base.errors import DataError, UserError, unknown
 from arignote.data.base import ReaderOptions, Split
@@ -27,6 +28,8 @@ SPLIT_NAMES = {
 VALIDATION_NAMES = (*SPLIT_NAMES["validation"], *SPLIT_NAMES["test"])
 FIRST_VALIDATION_NAMES = ("val", "validation", "test")
 """The validation split names that `reader=1` recognizes."""
+_NO_CLASS = re.compile(r"(test(ing)?|val(idation)?)([-_ ]?(set|data|images))?", re.IGNORECASE)
+"""Names that suggest a split rather than a class. `train` and `valid` are common class names."""
 _LITTER = re.compile(
     r"\..*|__macosx|__pycache__|(eh)?thumbs\.db|desktop\.ini|icon\r|~\$.*|.*zone\.identifier"
     r"|\$recycle\.bin|system volume information|lost\+found|@eadir|@recycle|@recently-snapshot"
@@ -80,11 +83,28 @@ def share_of(text: str) -> float:
     return (float(match[1]) if match[1] else int(match[2]) / 100) if match else 0.0
 
 
+def held_out_count(share: float, size: int) -> int:
+    """Return how many of a class's `size` samples to validate on, leaving one for training."""
+    return min(max(1, round(share * size)), size - 1)
+
+
+def refuse_split_as_class(folder: Path, classes: Iterable[str], advice: str) -> None:
+    """Raise a `DataError` that ends with `advice` if a class in `folder` is named like a split."""
+    for name in filter(_NO_CLASS.fullmatch, classes):
+        raise DataError(
+            f"{folder / name} would become a class, but its name suggests that it holds test or "
+            f"validation samples. Move it out of {folder}. If it really is a class, {advice}"
+        )
+
+
 class FolderOptions(ReaderOptions):
     """Dataset options that select the training and validation directories."""
 
+    reader: Annotated[int, Field(ge=1, le=3)] = 3
+    """Versions 1 and 2 accept a class directory that is named like a split, such as `test`."""
     train: str = ""
-    """The training directory. If empty, it is found by name, such as `train`."""
+    """The training directory. If empty, it is found by name. With `.`, all directories are classes.
+    """
     validation: str = ""
     """The validation directory, or a fraction to hold out per class. Default: val, else test."""
 
@@ -249,7 +269,8 @@ class Folders:
         Raises:
             UserError: a directory is missing, unexpected, or cannot be listed.
         """
-        splits = {s: self.class_folders(path) for s, path in self.find_splits(folder).items()}
+        places = self.find_splits(folder)
+        splits = {split: self.class_folders(path) for split, path in places.items()}
         classes = splits["train"]
         keys = {name_key(name): name for name in classes}
         keys = keys if len(keys) == len(classes) else {}
@@ -260,7 +281,30 @@ class Folders:
                     found[split][path] = known
                 elif any(self.walk(path)):
                     raise DataError(f"{path.parent}: {unknown('class', name, classes)}")
+        if self.options.reader > 2:
+            # A name that the validation set uses too is certainly a class.
+            unconfirmed = [n for n in classes if n not in found.get("validation", {}).values()]
+            self._refuse_splits_as_classes(folder, places, unconfirmed)
         return found
+
+    def _refuse_splits_as_classes(
+        self, folder: Path, places: dict[Split, Path], classes: list[str]
+    ) -> None:
+        train, validation = places["train"], places.get("validation")
+        if validation and validation.parent == train and validation.name in classes:
+            raise DataError(
+                f"{validation} is the validation set, but it would also become a class of the "
+                f"training set. Move the class directories into {train / 'train'}, and remove the "
+                "train option."
+            )
+        if self.options.train != ".":
+            advice = "add train=. to the dataset's options."
+            if train != folder:
+                rest = os.path.relpath(validation, train) if validation else self.options.validation
+                advice = (
+                    f"pass {train},train=.,validation={rest} as the dataset's path and options."
+                )
+            refuse_split_as_class(train, classes, advice)
 
     def list_labeled(self, folder: Path) -> Listing:
         """List the files and labels of both splits, sorted by class and then by name.
@@ -301,5 +345,4 @@ class Folders:
         def digest(file: str) -> bytes:
             return hashlib.sha256(os.fsencode(self._normal(file[len(str(folder)) :]))).digest()
 
-        count = min(max(1, round(self._share * len(files))), len(files) - 1)
-        return set(sorted(files, key=digest)[:count])
+        return set(sorted(files, key=digest)[: held_out_count(self._share, len(files))])

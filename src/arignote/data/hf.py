@@ -5,9 +5,6 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated
-
-from pydantic import Field
 
 from arignote.base.errors import DataError, UserError, unknown
 from arignote.config.spec import Spec
@@ -21,23 +18,12 @@ from arignote.data.folders import (
     split_in,
 )
 from arignote.data.reading import listed
-from arignote.data.tables.columns import ColumnOptions, Columns
+from arignote.data.tables.columns import Columns
 from arignote.data.tables.labeled import open_rows
 from arignote.data.tables.rows import Rows
-from arignote.data.tables.splits import Found, find_splits
+from arignote.data.tables.splits import Found, HuggingFaceOptions, find_splits
 
 _PART = re.compile(r"([^\[\]]+?)\s*(?:\[\s*(-?[\d_]+%?)?\s*:\s*(-?[\d_]+%?)?\s*\])?")
-
-
-class HuggingFaceOptions(ColumnOptions):
-    """Options of the `hf:` dataset, which select the splits and columns to read."""
-
-    reader: Annotated[int, Field(ge=1, le=3)] = 3
-    """Version 2 takes the quotes in a CSV file literally whenever that gives more rows."""
-    train: str = "train"
-    """The split to train on, `NAME` or a part of it such as `train[:90%]`."""
-    validation: str = ""
-    """The validation split, a slice, or a fraction such as 0.1. Default: validation or test."""
 
 
 class HuggingFace(ArrayDataset):
@@ -67,8 +53,10 @@ class HuggingFace(ArrayDataset):
         cls.check(spec, augment=augment)
         (path,), options = cls.parse(spec)
         found = find_splits(Path(path), options)
+        share = share_of(options.validation) if options.reader > 2 else 0.0
         splits = _choose(path, found, options)
-        dataset = open_rows(splits, Columns(path, splits["train"], options), "hf", augment)
+        columns = Columns(path, splits["train"], options)
+        dataset = open_rows(splits, columns, "hf", augment, share=share)
         used = [rows.source for rows in splits.values()]
         unused = (one for one in found.values() if not any(s.startswith(one.source) for s in used))
         if left_out := tuple(file for one in unused for file in one.files):
@@ -88,6 +76,9 @@ def _choose(path: str, found: dict[str, Found], options: HuggingFaceOptions) -> 
         train = pick_split(found, "train", path) or train
     training = _part(path, found, "train", train)
     if share := share_of(validation):
+        if options.reader > 2:
+            # `open_rows` divides these rows once it knows their classes.
+            return {"train": training, "validation": training}
         last = training.rows[-max(1, round(share * len(training.rows))) :]
         aside = Rows(training.table, last, f"{path}, validation", f"its last {share:.0%}")
     else:

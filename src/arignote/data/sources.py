@@ -14,7 +14,14 @@ from arignote.base.errors import DataError, UserError, unknown
 from arignote.data.base import Split
 from arignote.data.documents import read_document
 from arignote.data.encoded import EncodedSplits, image_suffixes
-from arignote.data.folders import FIRST_VALIDATION_NAMES, Folders, is_litter, pick_split, split_in
+from arignote.data.folders import (
+    FIRST_VALIDATION_NAMES,
+    Folders,
+    is_litter,
+    pick_split,
+    refuse_split_as_class,
+    split_in,
+)
 from arignote.data.imagefolder import ImageFolderOptions, list_images
 from arignote.data.images import ImageFiles
 from arignote.data.reading import Reading
@@ -60,7 +67,11 @@ def open_source(
             raise UserError(
                 f"--val-share requires class directories, so extract {path} first. {_OR_NAMES}"
             )
-        return list_images(path, options)
+        source, train = list_images(path, options), folders.find_splits(path)["train"]
+        if reader > 1 and train == folders.unwrapped(path, is_split=False):
+            advice = f"move all class directories into {train / 'train'}."
+            refuse_split_as_class(train, source.classes, advice)
+        return source
     if not path.is_dir():
         return _tar_of_folders(path, reader)
     if (path / _TRAIN).is_file():

@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from arignote.base.errors import DataError
 from arignote.base.log import ONCE, logger
 from arignote.data.base import ArrayDataset, Split, refuse_augmentation
 from arignote.data.encoded import EncodedSplits
 from arignote.data.label_values import Values, number_labels
+from arignote.data.labels import Labels
 from arignote.data.reading import Reading, counted
-from arignote.data.tables.columns import Columns, find_column
+from arignote.data.tables.columns import Chosen, Columns, find_column
+from arignote.data.tables.hold_out import held_out
 from arignote.data.tables.image_names import named_images
 from arignote.data.tables.rows import Rows
 from arignote.data.words import LabeledTexts
 
 
-def open_rows(splits: dict[Split, Rows], columns: Columns, name: str, augment: str) -> ArrayDataset:
+def open_rows(
+    splits: dict[Split, Rows], columns: Columns, name: str, augment: str, *, share: float = 0.0
+) -> ArrayDataset:
     """Create a labeled image or text dataset from table rows. `name` is used in error messages.
+
+    Args:
+        share: the fraction of each class to hold out, if both splits are given as the same rows.
 
     Raises:
         UserError: the columns are missing or ambiguous, or their values are invalid.
@@ -25,14 +33,22 @@ def open_rows(splits: dict[Split, Rows], columns: Columns, name: str, augment: s
     chosen, options = columns.choose(), columns.options
     labels = _in_both(columns.path, splits, chosen.label)
     inputs = _in_both(columns.path, splits, chosen.inputs)
-    values = {split: _labels(rows, labels[split]) for split, rows in splits.items()}
+    values: dict[Split, Values] = {"train": _labels(splits["train"], labels["train"])}
+    values["validation"] = (
+        values["train"] if share else _labels(splits["validation"], labels["validation"])
+    )
     source = f"column {chosen.label}"
     classes = number_labels(values, options, source, allow_gaps=columns.prefers_types)
+    if share:
+        splits = _divide(splits["train"], chosen, classes.labels["train"], share)
+        classes = classes._replace(
+            labels={split: classes.labels[split][rows.mask] for split, rows in splits.items()}
+        )
     train, validation = splits.values()
     if len(set(values["validation"].distinct)) == 1 < min(len(classes.names), len(validation.rows)):
         logger.warning(
             f"{validation.name}: all rows have the label {values['validation'].distinct[0]}. If "
-            "the rows are sorted by label, shuffle them.",
+            "the rows are sorted by label, use validation=0.1 to hold out 10% of each class.",
             extra=ONCE,
         )
     tables = dict.fromkeys((train.table, validation.table))
@@ -43,13 +59,17 @@ def open_rows(splits: dict[Split, Rows], columns: Columns, name: str, augment: s
         (chosen.inputs, chosen.label),
         tuple(file for files in left_out for file in files) if left_out else None,
     ).noting(*(note for table in tables for note in table.notes), classes.note)
-    if train.table is validation.table and range(
-        max(train.rows.start, validation.rows.start), min(train.rows.stop, validation.rows.stop)
+    if (
+        not share
+        and train.table is validation.table
+        and range(
+            max(train.rows.start, validation.rows.start), min(train.rows.stop, validation.rows.stop)
+        )
     ):
         reading = reading.noting("the validation set overlaps the training set")
     if chosen.holds != "texts":
         files = {
-            split: rows.table.images(inputs[split], rows.rows, rows.name)
+            split: rows.images(inputs[split])
             if chosen.holds == "images"
             else named_images(rows, inputs[split])
             for split, rows in splits.items()
@@ -61,6 +81,22 @@ def open_rows(splits: dict[Split, Rows], columns: Columns, name: str, augment: s
     dataset = LabeledTexts(texts, classes.labels, classes.names, options)
     dataset.reading = reading.noting(*(each.note() for each in texts.values()))
     return dataset
+
+
+def _divide(rows: Rows, chosen: Chosen, labels: Labels, share: float) -> dict[Split, Rows]:
+    """Hold out `share` of each class for validation, and train on the other rows."""
+    is_stored = chosen.holds == "images"
+    keys = rows.table.image_keys(rows.rows) if is_stored else rows.values(chosen.inputs)
+    mask = held_out(keys, labels, share)
+    if not mask.any():
+        raise DataError(
+            f"{rows.source} has only one row per class, which leaves none for validation. Add more "
+            f"rows, or choose another label column than {chosen.label} with label=COLUMN."
+        )
+    return {
+        "train": replace(rows, mask=~mask),
+        "validation": replace(rows, mask=mask, source=f"{share:.0%} of each class"),
+    }
 
 
 def _labels(rows: Rows, column: str) -> Values:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
-from itertools import islice
+from itertools import compress, islice
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
 
 from arignote.data.images import ImageFiles
 
@@ -42,6 +45,10 @@ class Table(ABC):
         """Return the image files stored in `column` for the given rows."""
         raise NotImplementedError
 
+    def image_keys(self, rows: range) -> Iterable[object]:
+        """Return values that identify the images of the given rows, without reading the images."""
+        return rows
+
     def place(self, row: int) -> str:
         """Return the location of a row in the source files for error messages, or "" if unknown."""
         return ""
@@ -72,10 +79,18 @@ class Rows:
     """The name of the split in messages, such as `reviews.csv, train`."""
     source: str
     """Where the rows came from, for the dataset summary."""
+    mask: npt.NDArray[np.bool_] | None = None
+    """Which of `rows` belong to the split, or None if all of them do."""
 
     def values(self, column: str) -> Iterator[Any]:
         """Yield the values of a column."""
-        return self.table.values(column, self.rows)
+        values = self.table.values(column, self.rows)
+        return values if self.mask is None else compress(values, self.mask)
+
+    def images(self, column: str) -> ImageFiles:
+        """Return the image files that are stored in a column."""
+        files = self.table.images(column, self.rows, self.name)
+        return files if self.mask is None else _SomeImages(files, np.flatnonzero(self.mask))
 
     def first(self, count: int) -> Rows:
         """Return a copy that is limited to the first `count` rows."""
@@ -83,5 +98,22 @@ class Rows:
 
     def place(self, index: int) -> str:
         """Return the location of row `index`, for error messages."""
+        index = index if self.mask is None else int(np.flatnonzero(self.mask)[index])
         where = self.table.place(self.rows[index])
         return f"{self.name} row {index}" + (f" ({where})" if where else "")
+
+
+class _SomeImages(ImageFiles):
+    """The image files at the given indices of another list."""
+
+    def __init__(self, files: ImageFiles, indices: npt.NDArray[np.intp]) -> None:
+        self._files, self._indices = files, indices
+
+    def __len__(self) -> int:
+        return len(self._indices)
+
+    def name(self, index: int) -> str:
+        return self._files.name(int(self._indices[index]))
+
+    def read(self, index: int) -> bytes:
+        return self._files.read(int(self._indices[index]))

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
+
+from pydantic import Field
 
 from arignote.base.errors import DataError
 from arignote.data.documents import COMPRESSIONS
 from arignote.data.encoded import SUFFIXES as IMAGE_SUFFIXES
-from arignote.data.folders import Folders, split_in
+from arignote.data.folders import Folders, refuse_split_as_class, share_of, split_in
 from arignote.data.images import ImageFiles
 from arignote.data.patterns import named
 from arignote.data.tables import delimited, json_rows
@@ -35,7 +37,18 @@ class Found(NamedTuple):
     """The files that make up the split's table."""
 
 
-def find_splits(path: Path, options: ColumnOptions) -> dict[str, Found]:
+class HuggingFaceOptions(ColumnOptions):
+    """Options of the `hf:` dataset, which select the splits and columns to read."""
+
+    reader: Annotated[int, Field(ge=1, le=3)] = 3
+    """Version 2 holds out the last rows, and takes CSV quotes literally if that gives more rows."""
+    train: str = "train"
+    """The split to train on, `NAME` or a part of it such as `train[:90%]`."""
+    validation: str = ""
+    """The validation split, a slice, or a fraction of each class. Default: validation or test."""
+
+
+def find_splits(path: Path, options: HuggingFaceOptions) -> dict[str, Found]:
     """Return the dataset splits found in the file or directory `path`, keyed by split name.
 
     Raises:
@@ -60,7 +73,7 @@ def find_splits(path: Path, options: ColumnOptions) -> dict[str, Found]:
         ),
         json_rows.SUFFIXES: partial(json_rows.JsonTable, encoding=options.encoding),
     }
-    if has_images and path.is_dir() and (found := _class_folders(path, folders, files)):
+    if has_images and path.is_dir() and (found := _class_folders(path, folders, files, options)):
         return found
     if set(suffixes.values()).isdisjoint(_FOR_THE_LIBRARY):
         kinds = [([f for f in suffixes if suffixes[f] in ends], readers[ends]) for ends in readers]
@@ -125,10 +138,20 @@ def _stem(file: Path) -> str:
     return (file.with_suffix("") if file.suffix.lower() in COMPRESSIONS else file).stem
 
 
-def _class_folders(path: Path, folders: Folders, files: Sequence[Path]) -> dict[str, Found]:
+def _class_folders(
+    path: Path, folders: Folders, files: Sequence[Path], options: HuggingFaceOptions
+) -> dict[str, Found]:
     """Return the splits if the images are organized in class directories, and {} otherwise."""
     inner = {e.name: Path(e.path) for e in folders.entries(path) if e.is_dir()}
     splits = {name: folder for name, folder in inner.items() if split_in(name)} or {"train": path}
+    tables = (*delimited.SUFFIXES, *json_rows.SUFFIXES, *_PARQUET)
+    if options.train == ".":
+        splits = {".": path}
+    elif options.reader > 2 and options.train == "train" and share_of(options.validation):
+        # A class may be called train or test_tube, unless a table labels the images in it.
+        has_tables = any(_suffix(file) in tables for file in files)
+        if len(inner) > 1 and not (has_tables or any(map(folders.subfolders, splits.values()))):
+            splits = {"train": path}
     first = next((one for name, one in splits.items() if split_in(name) == "train"), path)
     classes = {
         parts[0]
@@ -136,7 +159,6 @@ def _class_folders(path: Path, folders: Folders, files: Sequence[Path]) -> dict[
         if _suffix(file) in IMAGE_SUFFIXES and file.is_relative_to(first)
         if len(parts := file.relative_to(first).parts) > 1
     }
-    tables = (*delimited.SUFFIXES, *json_rows.SUFFIXES, *_PARQUET)
     beside = [file.name for file in files if _suffix(file) in tables and file.parent == path]
     if (
         not classes
@@ -144,6 +166,15 @@ def _class_folders(path: Path, folders: Folders, files: Sequence[Path]) -> dict[
         or (first == path and any(map(split_in, beside)))
     ):
         return {}
+    if options.reader > 2 and options.train.partition("[")[0] == "train":
+        # A name that another split uses too is certainly a class.
+        others = {
+            name for one in splits.values() if one != first for name in folders.subfolders(one)
+        }
+        advice = "add train=. to the dataset's options."
+        if first != path:
+            advice = f"use imagefolder:{first},train=. and set the validation option."
+        refuse_split_as_class(first, sorted(classes - others), advice)
     return {
         name: Found(str(folder), cache(partial(_ClassFolders, folder, folders)))
         for name, folder in splits.items()
@@ -174,6 +205,9 @@ class _ClassFolders(Table):
 
     def images(self, column: str, rows: range, name: str) -> ImageFiles:
         return ImageFiles(self._files[rows.start : rows.stop])
+
+    def image_keys(self, rows: range) -> Iterable[object]:
+        return (Path(file).relative_to(self.folder) for file in self._files[rows.start : rows.stop])
 
     def place(self, row: int) -> str:
         return self._files[row]
