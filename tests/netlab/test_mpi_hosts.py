@@ -85,7 +85,9 @@ def test_an_own_model_downloads_once_on_each_disk_and_outlives_a_kill(mpi_lab, m
         note straight {train} --out straight
         ssh b 'cd "my project"; touch kill; echo "# changed" >> train.py'
         note killed {train} --out killed --steps 50
-        note resumed {ARIGNOTE} train --resume killed --steps 80""",
+        note resumed {ARIGNOTE} train --resume killed --steps 80
+        ssh b 'cd "my project"; echo "Net.best_by = None" >> train.py'
+        note edited {train} --out edited""",
         DOWNLOADS,
         mpi=mpi,
     )
@@ -96,7 +98,8 @@ def test_an_own_model_downloads_once_on_each_disk_and_outlives_a_kill(mpi_lab, m
     )
     straight, killed = mpi_lab.log("straight"), mpi_lab.log("killed")
     assert re.findall(r"worker (\d) downloads on (\w+)", straight) == [("0", "h0"), ("2", "h1")]
-    assert "differs" not in straight and "train.py on h1 differs from the copy on h0" in killed
+    assert "differs" not in straight + killed
+    assert "train.py on h1 differs from the copy on h0" in mpi_lab.log("edited", 2)
     assert "training resumed from step" in killed and "downloads" not in mpi_lab.log("resumed")
     runs = (summary(mpi_lab.project / name) for name in ("straight", "killed"))
     assert len({run["weights_sha256"] for run in runs}) == 1

@@ -2,6 +2,7 @@
 
 import time
 
+import numpy as np
 import pytest
 import torch
 from thread_communicator import run_threads, thread_comms
@@ -9,6 +10,8 @@ from torch.utils.data import DataLoader, Subset
 
 from arignote import Model, TorchData
 from arignote.base.errors import DataError, UserError
+from arignote.config.load import resolve
+from arignote.data.base import open_data
 from arignote.trainer.opening import open_on_all
 
 PAIRS = [(torch.tensor([float(number)]), number % 2) for number in range(20)]
@@ -87,12 +90,99 @@ def test_other_sizes_or_classes_are_refused(other, line):
 
 
 @pytest.mark.parametrize("other", [(PAIRS[::-1], PAIRS), (PAIRS, PAIRS[2:] + PAIRS[:2])])
-def test_another_order_gets_a_warning(other):
+def test_another_order_stops(other):
     def data(rank):
         return TorchData(*(other if rank == 2 else (PAIRS, PAIRS)), classes=range(2))
 
-    (warning,) = opened(data, "aab")
-    assert warning.startswith("data() returned different samples on worker 2 (b) than on worker 0")
+    with pytest.raises(UserError, match=r"^data\(\) returned different samples on worker 2 \(b\)"):
+        opened(data, "aab")
+
+
+def unlabeled(indices):
+    return [(torch.tensor([float(index)]), 0.0) for index in indices]
+
+
+@pytest.mark.parametrize("hosts", ["aa", "ab"])
+@pytest.mark.parametrize(
+    ("validates_on_own", "line"),
+    [(True, "of the validation set has a different input"), (False, "in a different order")],
+)
+def test_an_unseeded_shuffle_stops_even_with_equal_targets(hosts, validates_on_own, line):
+    def data(rank):
+        rows = unlabeled(np.random.default_rng(rank).permutation(2000))
+        return TorchData(rows[:1800], rows[1800:] if validates_on_own else unlabeled(range(9)))
+
+    with pytest.raises(UserError, match=line):
+        opened(data, hosts)
+
+
+class Flipped:
+    """Negates inputs and targets at random, with a generator that Arignote cannot seed."""
+
+    def __init__(self, seed, chance):
+        self.random, self.chance = np.random.default_rng(seed), chance
+
+    def __len__(self):
+        return 20
+
+    def __getitem__(self, index):
+        value = torch.tensor([index + 1.0]) * (-1 if self.random.random() < self.chance else 1)
+        return value, value
+
+
+@pytest.mark.parametrize("chance", [0.1, 0.5])
+def test_random_augmentation_is_no_difference(chance):
+    def data(rank):
+        return TorchData(Flipped(rank, chance), Flipped(10 + rank, chance))
+
+    assert opened(data, "aab") == []
+
+
+def test_training_inputs_that_were_augmented_in_advance_only_get_a_warning():
+    def data(rank):
+        noise = np.random.default_rng(rank).normal(size=20)
+        return TorchData(unlabeled(np.arange(20) + noise), unlabeled(range(9)))
+
+    (warning,) = opened(data)
+    assert "harmless only if augmentation is the cause" in warning
+
+
+def test_another_host_may_decode_images_slightly_differently():
+    def data(rank):
+        images = np.random.default_rng(0).integers(1, 255, (20, 3, 8, 8))
+        images += rank * np.random.default_rng(1).integers(-1, 2, images.shape)
+        pairs = [(image / 255, image / 255) for image in images]
+        return TorchData(pairs, pairs)
+
+    assert opened(data, "ab") == []
+
+
+def test_different_indices_may_select_the_same_samples():
+    def data(rank):
+        train = Subset(PAIRS[::-1], range(19, -1, -1)) if rank else Subset(PAIRS, range(20))
+        return TorchData(train, PAIRS, classes=range(2))
+
+    assert opened(data, "ab") == []
+
+
+def test_a_built_in_dataset_with_stale_training_inputs_stops(tmp_path):
+    class BuiltIn(Own):
+        data = Model.data
+
+    model = BuiltIn()
+    model.settings = resolve([("", {"run": {"model": "digits-mlp"}, "train": {"augment": "none"}})])
+    for rank in range(2):
+        (tmp_path / str(rank)).mkdir()
+        for split, seed in (("train", rank), ("val", 2)):
+            inputs = np.random.default_rng(seed).normal(size=(10, 4))
+            np.save(tmp_path / f"{rank}/x_{split}.npy", inputs)
+            np.save(tmp_path / f"{rank}/y_{split}.npy", np.arange(10) % 2)
+
+    def work(comm):
+        open_on_all(model, lambda: open_data(f"npy:{tmp_path}/{comm.rank}", "none"), comm)
+
+    with pytest.raises(UserError, match="the dataset on b differs from the dataset on a: item"):
+        run_threads(thread_comms(2, hosts=["a", "b"]), work)
 
 
 def test_another_order_of_only_the_names_gets_a_warning():
@@ -100,14 +190,14 @@ def test_another_order_of_only_the_names_gets_a_warning():
     assert warning.startswith("worker 1 on a has the classes y, x, but worker 0 has x, y")
 
 
-def test_a_subset_that_shards_equal_targets_by_rank_gets_a_warning():
+def test_a_subset_that_shards_equal_targets_by_rank_stops():
     train = sorted(PAIRS, key=lambda pair: pair[1])
 
     def data(rank):
         return TorchData(Subset(train, range(rank, 20, 2)), PAIRS, classes=range(2))
 
-    (warning,) = opened(data)
-    assert "Do not shard by rank in data()" in warning
+    with pytest.raises(UserError, match=r"selects different indices.*Do not shard by rank"):
+        opened(data)
 
 
 @pytest.mark.parametrize(

@@ -7,14 +7,11 @@ calls a collective, the waiting workers are released early (see `comm/turns.py`)
 
 from __future__ import annotations
 
-import math
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from typing import Any
+from contextlib import contextmanager
 
-import numpy as np
 import torch
 
 from arignote.base.errors import UserError, shorten
@@ -22,12 +19,14 @@ from arignote.base.log import logger
 from arignote.comm.base import Communicator
 from arignote.comm.diagnosis import ANSWER_AFTER_SECONDS
 from arignote.comm.turns import Turns
+from arignote.config.augment_options import NONE
 from arignote.config.data_spec import parse_data_spec
 from arignote.config.registry import DATA
-from arignote.data.base import Dataset, as_batch, tensors_in
-from arignote.data.torch_data import checksum_of_subsets, ignore_sampler, selections
+from arignote.data.base import Dataset
+from arignote.data.torch_data import ignore_sampler, selections
 from arignote.models.base import Model
 from arignote.trainer.other_hosts import reading_own_files
+from arignote.trainer.same_samples import find_difference
 
 _WHAT = "the opening of the data"
 _LINE_SECONDS = 3.0
@@ -36,9 +35,10 @@ _ADVICE = (
     "The workers take turns calling data(). If data() is waiting for another worker rather than "
     "for a download, call arignote.barrier() before it starts waiting."
 )
-_COMPARED_SAMPLES = 8
-_TOLERANCE = 1e-3
-"""Different CPU models may resize an image slightly differently."""
+_REMEDY = (
+    "Seed any random generator that you create, sort any file lists and sets, and use the same "
+    "files on all hosts. Do not shard by rank in data(), because Arignote shards the data for you."
+)
 
 
 def open_on_all(
@@ -47,7 +47,7 @@ def open_on_all(
     """Open the dataset with `data()`, and return it with any warnings. All ranks must call this.
 
     Raises:
-        UserError: the workers have different numbers of samples, or different classes.
+        UserError: the workers have different samples or different classes.
     """
     if comm.size == 1:
         return data(), []
@@ -55,7 +55,17 @@ def open_on_all(
         with reading_own_files(comm, _WHAT):
             dataset = data()
         _compare_sizes(dataset, comm)
-        return dataset, list(_other_classes(dataset, comm, has_same_samples=False))
+        warnings = list(_other_classes(dataset, comm, has_same_samples=False))
+        if comm.host_count > 1 and (difference := find_difference(dataset, comm)):
+            peer = comm.peers[difference.rank]
+            problem = (
+                f"the dataset on {peer.host} differs from the dataset on {comm.peers[0].host}: "
+                f"{difference.what}. Copy the same files to all hosts."
+            )
+            if not difference.may_be_augmentation or model.settings.train.augment == NONE:
+                raise UserError(problem)
+            warnings.append(problem)
+        return dataset, warnings
     turns = Turns(comm, _WHAT)
     with _without_deadline(comm):
         leader_waits = turns.wait()
@@ -72,9 +82,20 @@ def open_on_all(
     comm.still_waiting(_WHAT, time.monotonic() - ANSWER_AFTER_SECONDS)
     joined = list(_join_shards(dataset, comm))
     _compare_sizes(dataset, comm)
-    samples = list(_other_samples(dataset, comm))
-    classes = _other_classes(dataset, comm, has_same_samples=not samples)
-    return dataset, [*joined, *samples, *classes]
+    difference = find_difference(dataset, comm)
+    are_same = not difference or difference.may_be_augmentation
+    warnings = [*joined, *_other_classes(dataset, comm, has_same_samples=are_same)]
+    if difference:
+        problem = (
+            f"data() returned different samples on worker {difference.rank} "
+            f"({comm.peers[difference.rank].host}) than on worker 0: {difference.what}."
+        )
+        if not are_same:
+            raise UserError(
+                f"{problem} Training would repeat samples or include validation samples. {_REMEDY}"
+            )
+        warnings.append(f"{problem} This is harmless only if augmentation is the cause. {_REMEDY}")
+    return dataset, warnings
 
 
 def _is_ours(model: Model) -> bool:
@@ -152,43 +173,3 @@ def _other_classes(
     ):
         raise UserError(lines[0])
     yield from lines[:1]
-
-
-def _other_samples(dataset: Dataset, comm: Communicator) -> Iterator[str]:
-    """Spot-check a few samples, and yield a warning if they differ between the workers.
-
-    Only the checksums from `_sums` are compared, so other differences go unnoticed.
-    """
-    first, *others = comm.allgather_object(_sums(dataset), "the comparison of the samples")
-    for peer, its in zip(comm.peers[1:], others, strict=True):
-        pairs = zip(first, its, strict=False)
-        if not all(math.isclose(*pair, rel_tol=_TOLERANCE, abs_tol=_TOLERANCE) for pair in pairs):
-            yield (
-                f"data() returned different samples on worker {peer.rank} ({peer.host}) than on "
-                "worker 0, so training may repeat samples or include validation samples. Do not "
-                "shard by rank in data(), because Arignote shards the data for you. Use the same "
-                "files on all workers, sort any file lists and sets, and seed any random "
-                "operations."
-            )
-            return
-
-
-def _sums(dataset: Dataset) -> list[float]:
-    """Return checksums of a few samples, skipping training inputs since they may be random."""
-    tensors: list[Any] = []
-    # A broken sample is reported when training reaches it.
-    with suppress(Exception):
-        for index in _some_indices(dataset.train_size):
-            tensors += tensors_in(as_batch(dataset.train_batch(index, seed=0, epoch=0)).targets)
-        for index in _some_indices(dataset.validation_size):
-            batch = as_batch(dataset.validation_batch(index))
-            tensors += tensors_in([batch.inputs, batch.targets])
-    sums = [float(tensor.double().nan_to_num(0, 0, 0).abs().sum()) for tensor in tensors]
-    # Different shards of sorted data can have the same targets, so include the subset indices.
-    # Their checksum is split into bytes so that the approximate comparison is exact for it.
-    return [*checksum_of_subsets(dataset).to_bytes(4, "little"), *sums]
-
-
-def _some_indices(size: int) -> Any:
-    """Return a few evenly spaced sample indices, each as a batch of size 1."""
-    return np.linspace(0, size - 1, min(size, _COMPARED_SAMPLES)).astype(np.int64)[:, None]

@@ -1,9 +1,8 @@
-"""Handle workers on remote hosts, whose home directory, code and data files may differ."""
+"""Handle workers on remote hosts, whose home directory and files may differ."""
 
 from __future__ import annotations
 
 import os
-import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -50,17 +49,3 @@ def reading_own_files(comm: Communicator, what: str, *, alone: bool = False) -> 
             raise UserError(problem) from None
     for line in filter(None, comm.allgather_object(problem, what)):
         raise UserError(line)
-
-
-def other_code(file: Path, comm: Communicator) -> Iterator[str]:
-    """Yield a warning if the model's file differs between hosts. All ranks must call this."""
-    if comm.host_count == 1:
-        return
-    first, *others = comm.allgather_object(zlib.crc32(file.read_bytes()), "comparing the code")
-    hosts = {peer.host for peer, its in zip(comm.peers[1:], others, strict=True) if its != first}
-    if hosts:
-        yield (
-            f"{file.name} on {', '.join(sorted(hosts))} differs from the copy on "
-            f"{comm.peers[0].host}. `arignote train` does not sync code, so copy the file to all "
-            "hosts after each change."
-        )

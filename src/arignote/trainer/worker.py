@@ -59,8 +59,9 @@ from arignote.rules.parameter_server import serve
 from arignote.session import children
 from arignote.trainer.device import explain_nondeterminism, explain_out_of_memory
 from arignote.trainer.loop import Trainer
-from arignote.trainer.other_hosts import other_code, own_run_folder, reading_own_files
+from arignote.trainer.other_hosts import own_run_folder, reading_own_files
 from arignote.trainer.pretrained import load_pretrained
+from arignote.trainer.same_code import compare_code
 from arignote.trainer.saving import Saver
 from arignote.trainer.scheduler import open_scheduler
 from arignote.trainer.task import ContractTask, Task, check_contract, model_config
@@ -198,7 +199,7 @@ def build_trainer(
     with reading_own_files(comm, "the import of the model"):
         source = find_model(run.model)
         model_class = source.load()
-    rule.warnings += other_code(source.path, comm)
+    rule.warnings += compare_code(source, comm)
     task = _build_task(model_class, settings, comm, rule.exchange, device, server, logical)
     _refuse_muon_on_mixed_devices(settings, where)
     # Copying these files to every host lets the run be resumed from any of them.
