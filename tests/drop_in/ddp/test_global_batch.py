@@ -2,12 +2,14 @@
 
 import pickle
 import zipfile
+from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
 from torch_launch import run_workers
 
+from arignote.base.errors import UserError
 from arignote.drop_in.frameworks import global_batch, resumed_batch, resuming
 
 transformers = pytest.importorskip("transformers")
@@ -28,12 +30,12 @@ def train(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(transformers.Trainer, "train", transformers.Trainer.train)
     resuming.prepare()
 
-    def run(batch, accumulation, checkpoint=None, max_steps=2, **settings):
+    def run(batch, accumulation, checkpoint=None, max_steps=2, samples=24, **settings):
         sizes = {"per_device_train_batch_size": batch, "gradient_accumulation_steps": accumulation}
         arguments = transformers.TrainingArguments(
             "out", max_steps=max_steps, use_cpu=True, report_to=[], **sizes, **settings
         )
-        net, rows = Net(2, 1), [{"x": torch.ones(2)}] * 24
+        net, rows = Net(2, 1), [{"x": torch.ones(2)}] * samples
         transformers.Trainer(net, arguments, train_dataset=rows).train(checkpoint)
         lines = capsys.readouterr().err.splitlines()
         return net.recipe, [line for line in lines if "arignote: " in line]
@@ -49,6 +51,7 @@ def test_a_step_finds_the_settings_of_its_trainer(train):
 
 LIGHTNING = """
 import lightning, torch
+from arignote.base.errors import UserError
 from arignote.drop_in.frameworks import global_batch
 
 class Model(lightning.LightningModule):
@@ -98,6 +101,33 @@ def test_a_resume_with_another_global_batch_gets_advice(
         f"same global batch size, {advice}"
     )
     assert lines == [warning] * (advice is not None)
+
+
+@pytest.mark.parametrize(
+    ("step", "accumulation", "more", "advice"),
+    [
+        (2, 4, {}, "gradient_accumulation_steps=2"),
+        (4, 1, {}, "gradient_accumulation_steps=2"),
+        (4, 4, {"ignore_data_skip": True}, "gradient_accumulation_steps=2"),
+        (8, 1, {}, "gradient_accumulation_steps=2"),
+        (8, 4, {"num_train_epochs": 3}, "gradient_accumulation_steps=2"),
+        (2, 2, {}, None),
+        (8, 4, {}, None),  # The training has finished, and stays so.
+        (4, 4, {"samples": 48}, None),  # An epoch still has four steps.
+    ],
+)
+def test_a_trainer_that_counts_epochs_stops_if_it_would_resume_at_another_sample(
+    train, monkeypatch, step, accumulation, more, advice
+):
+    monkeypatch.setattr("arignote.session.process.process", lambda: None)
+    epochs = {"max_steps": -1, "num_train_epochs": 2}
+    train(3, 2, save_steps=2, **epochs)
+    resume = partial(train, 3, accumulation, f"out/checkpoint-{step}", **epochs | more)
+    if advice is None:
+        assert resume()[1] == []
+    else:
+        with pytest.raises(UserError, match=f"would skip or repeat .* size of 6, .* set {advice}"):
+            resume()
 
 
 def test_without_a_checkpoint_the_trainer_has_its_own_error(train):

@@ -1,7 +1,8 @@
-"""Warn if the Hugging Face Trainer resumes from a checkpoint with a different global batch size.
+"""Check whether the Hugging Face Trainer resumes with a different global batch size.
 
 The checkpoint only records the step count. The Trainer would therefore resume at the wrong position
-in the data, or even past the end, and then return as if it had trained.
+in the data, or even past the end, and then return as if it had trained. That is an error if
+the Trainer counts epochs. With `max_steps`, it still makes all of its steps, so we only warn.
 """
 
 from __future__ import annotations
@@ -14,18 +15,24 @@ from pathlib import Path
 from typing import Any
 
 from arignote.base import wording
+from arignote.base.internals import Holder
 from arignote.comm.waiting import say
 from arignote.drop_in.frameworks import global_batch
+from arignote.drop_in.unsupported import stop
 
 _ARGUMENTS_FILE = "training_args.bin"
 _SIZES = "per_device_train_batch_size", "gradient_accumulation_steps", "_n_gpu"
 _BOOLEANS = {"NEWTRUE": 1, "NEWFALSE": 0}
 
 
-def check(arguments: Any, checkpoint: Any) -> None:
-    """Warn if `checkpoint` was saved with a different global batch size than `arguments` give."""
+def check(trainer: Any, checkpoint: Any) -> Holder:
+    """Compare the global batch sizes of `checkpoint` and `trainer`, which is about to resume.
+
+    Remove the result after training, because it may hold a callback that stops the run.
+    """
+    arguments = trainer.args
     if not checkpoint or arguments.process_index or arguments.auto_find_batch_size:
-        return
+        return Holder()
     if checkpoint is True:
         from transformers.trainer_utils import get_last_checkpoint
 
@@ -36,9 +43,36 @@ def check(arguments: Any, checkpoint: Any) -> None:
     recipe = global_batch.recipe_of_trainer(arguments)
     own = recipe.batch, recipe.accumulation, arguments.n_gpu, arguments.world_size
     now = _product(*own, splits=global_batch.splits_batches(arguments))
-    if saved and saved != now:
-        settings = recipe.settings_for(saved, now)
-        say(wording.resumes_with_other_batch(Path(checkpoint).name, saved, now, settings))
+    if not saved or saved == now:
+        return Holder()
+    settings = recipe.settings_for(saved, now)
+    message = wording.resumes_with_other_batch(Path(checkpoint).name, saved, now, settings)
+    if arguments.max_steps > 0:
+        say(message)
+        return Holder()
+    callback = _position_check(message.replace("may skip", "would skip", 1))
+    trainer.add_callback(callback)
+    return Holder(partial(trainer.remove_callback, callback))
+
+
+def _position_check(error: str) -> Any:
+    """Return a callback that stops with `error` if the Trainer resumes at the wrong sample.
+
+    The batch sizes alone do not show this. For example, the dataset may have grown with the batch
+    size, or the checkpoint may be from the end of the last epoch.
+    """
+    from transformers import TrainerCallback
+
+    class PositionCheck(TrainerCallback):
+        def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            # The step and the epoch are the checkpoint's, but `max_steps` is already this run's.
+            if state.max_steps <= 0 or state.epoch is None:
+                return
+            right_step = min(state.epoch / args.num_train_epochs, 1) * state.max_steps
+            if round(abs(min(state.global_step, state.max_steps) - right_step), 6) >= 1:
+                stop(error)
+
+    return PositionCheck()
 
 
 def saved_batch(checkpoint: Path) -> int:

@@ -42,7 +42,14 @@ def prepare() -> None:
 
 def _train(original: Callable[..., Any], trainer: Any, given: dict[str, Any]) -> Any:
     output_dir.agree(trainer.args)
-    resumed_batch.check(trainer.args, given.get("resume_from_checkpoint"))
+    check = resumed_batch.check(trainer, given.get("resume_from_checkpoint"))
+    try:
+        return _train_or_resume(original, trainer, given)
+    finally:
+        check.remove()
+
+
+def _train_or_resume(original: Callable[..., Any], trainer: Any, given: dict[str, Any]) -> Any:
     run = os.environ.get(env_vars.RESTARTABLE_VARIABLE) or os.environ.get(env_vars.RUN_VARIABLE)
     if not run:
         return original(**given)
@@ -66,7 +73,7 @@ def _train(original: Callable[..., Any], trainer: Any, given: dict[str, Any]) ->
                 folder, has_finished = found
                 given = given | {"resume_from_checkpoint": str(folder)}
                 # With --min-workers, a restart may have fewer workers.
-                resumed_batch.check(trainer.args, None if has_finished else folder)
+                holders.append(resumed_batch.check(trainer, None if has_finished else folder))
                 line = wording.trainer_goes_on(str(folder), has_finished=has_finished)
                 # Resuming from the final checkpoint would make the Trainer train past the end.
                 holders += [internals.without_epochs(trainer)] if has_finished else []
