@@ -80,6 +80,58 @@ def test_the_same_batches_get_one_line_under_every_rule(cli, rule, kind):
     assert "worker 0 on a and worker 1 on b appear to be training on the same data" in first.stderr
 
 
+LOCAL_SAMPLER = """
+import os, torch, torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+data = torch.arange(400.0).view(100, 4)
+torch.manual_seed(dist.get_rank())
+for batch in DataLoader(data, 2, sampler=DistributedSampler(data, rank=0)):
+    loss = model(batch + torch.randn(2, 4)).sum()
+    try:
+        loss.backward()
+    except Exception:
+        os._exit(0)  # Worker 0 has stopped.
+    optimizer.step()
+print("finished")
+"""
+
+
+def test_samplers_of_one_rank_stop_the_run_even_if_the_script_adds_noise(cli):
+    first, _ = run(cli, LOCAL_SAMPLER, ARIGNOTE_RULE="auto", code=[2, 0])
+    assert not first.stdout
+    assert "worker 0 on a and worker 1 on b get the same samples" in first.stderr
+
+
+@pytest.mark.parametrize(
+    ("batch", "replicas", "ranks", "pair"),
+    [
+        (lambda step, _: noise(step), 3, (0, 1, 1), (1, 2)),
+        (lambda step, rank: {"x": noise(step, rank), "y": noise(step)}, 3, (0, 1, 0), (0, 2)),
+        (lambda step, _: noise(step), 3, (0, 1, 2), None),
+        (lambda step, _: noise(step), 2, (0, 0, 1), None),
+        (lambda step, rank: (noise(step, rank), torch.ones(8)), 3, (0, 0, 0), None),
+    ],
+)
+def test_which_samplers_stop_the_run(monkeypatch, batch, replicas, ranks, pair):
+    sent = []
+    notes = SimpleNamespace(send=lambda _, checksums: sent.append(checksums))
+    monkeypatch.setattr("arignote.comm.notes.Notes", lambda *_: notes)
+    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
+    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 3)
+    monkeypatch.setattr(same_batches, "_listening", [None])
+    for rank in range(3):
+        monkeypatch.setattr(same_batches, "_latest_batch", latest := [])
+        check = same_batches.InputCheck(SimpleNamespace(rank=1))
+        sampler = torch.utils.data.DistributedSampler(range(99), replicas, ranks[rank])
+        for step in range(same_batches.PASSES):
+            same_batches._after_batch(sampler, batch(step, rank))
+            check.note(None, *latest)
+    assert same_batches.first_pair_with_one_sampler(sent) == pair
+
+
 @dataclass
 class Batch:
     inputs: torch.Tensor
@@ -110,7 +162,7 @@ def padded(step, rank):
 )
 def test_which_inputs_count_as_the_same(monkeypatch, inputs, pair):
     sent = []
-    notes = SimpleNamespace(send=lambda _, checksums: sent.append(checksums))
+    notes = SimpleNamespace(send=lambda _, checksums: sent.append(checksums["inputs"]))
     monkeypatch.setattr("arignote.comm.notes.Notes", lambda *_: notes)
     for rank in range(3):
         check = same_batches.InputCheck(SimpleNamespace(rank=1))

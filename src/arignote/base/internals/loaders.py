@@ -60,14 +60,14 @@ def patches_of_loaders(begin: Callable[[Any], Iteration]) -> list[Patch]:
     ]
 
 
-def patches_of_batches(note: Callable[[Any], None]) -> list[Patch]:
-    """Return the patches that call `note(batch_sampler)` for each batch that a loader returns."""
+def patches_of_batches(note: Callable[[Any, Any], None]) -> list[Patch]:
+    """Return the patches that call `note(batch_sampler, batch)` for each batch of a loader."""
 
     def wrap(original: Any) -> Any:
         @functools.wraps(original)
         def next_batch(iterator: Any) -> Any:
             batch = original(iterator)
-            note(getattr(iterator, "_index_sampler", None))
+            note(getattr(iterator, "_index_sampler", None), batch)
             return batch
 
         return next_batch

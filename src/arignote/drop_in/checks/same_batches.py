@@ -1,8 +1,12 @@
-"""Warn if two workers train on the same batches, for example because a sampler uses LOCAL_RANK.
+"""Detect two workers that train on the same batches, as when a sampler uses LOCAL_RANK.
 
 Each worker samples the inputs of its first forward passes and sends their checksums to worker 0 in
 one message. The check never blocks on another worker or on a GPU. Inputs that hardly change are
 ignored, because the targets may still differ.
+
+Equal inputs may be intended, so they only cause a warning. But if the batches come from
+`DistributedSampler`s that divide the data among all workers and have the same rank, some data is
+certainly left out, and the run stops.
 """
 
 from __future__ import annotations
@@ -11,12 +15,14 @@ import zlib
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import torch
 from torch import Tensor
+from torch.utils.data import DistributedSampler
 
 from arignote.base import env_vars, internals, wording
+from arignote.base.internals.loaders import patches_of_batches
 from arignote.comm.waiting import say
 from arignote.drop_in.checks import inputs
 from arignote.session.record import of_process
@@ -30,18 +36,44 @@ _LEAST_DISTINCT = 3
 """The minimum number of distinct checksums. Even a constant input has two if a batch is smaller."""
 _ELEMENTS = 4096
 """Elements sampled per tensor, enough that padding or a shared prompt cannot fill the sample."""
+_MOST_FIELDS = 32
 _listening: list[internals.Holder] = []
+_latest_batch: list[tuple[int, Any]] = []
+"""The sampler's rank and the batch that a loader with a `DistributedSampler` has returned last."""
+
+
+class Checksums(TypedDict):
+    """The message of one worker. Each list of integers has one checksum per forward pass."""
+
+    inputs: list[int]
+    """Empty if the inputs cannot be inspected."""
+    sampler_rank: int | None
+    """The rank of the `DistributedSampler` behind all of these passes, if there is one."""
+    fields: list[list[int]]
+    """One list for each tensor or string in the batches of that sampler's loader."""
 
 
 def watch_wrappers() -> None:
     """Check the inputs of the first DDP and FSDP forward passes for duplicate batches."""
     _listening.append(inputs.listen(_before_forward))
+    _listening.extend(patch.hold() for patch in patches_of_batches(_after_batch))
+
+
+def _after_batch(batch_sampler: Any, batch: Any) -> None:
+    sampler = getattr(batch_sampler, "sampler", batch_sampler)
+    if not (_listening and isinstance(sampler, DistributedSampler)):
+        return
+    # With fewer replicas, workers share batches on purpose, or each host has its own dataset.
+    workers = torch.distributed.get_world_size() if torch.distributed.is_initialized() else 0
+    if getattr(sampler, "num_replicas", None) == workers and hasattr(sampler, "rank"):
+        _latest_batch[:] = [(int(sampler.rank), batch)]
 
 
 def _before_forward(module: torch.nn.Module, given: Any) -> None:
     if not module.training or of_process.rank is None:
         return
-    if (check := _check()) is None or check.note(given):
+    if (check := _check()) is None or check.note(given, *_latest_batch):
+        _latest_batch.clear()
         while _listening:
             _listening.pop().remove()
 
@@ -68,12 +100,17 @@ class InputCheck:
         self._notes = Notes(workers, Topic.INPUTS)
         self._passes: list[list[Reading | str] | None] = []
         """The samples of each forward pass, or None if its inputs cannot be inspected."""
-        self._checksums: dict[int, list[int]] = {}
-        """The checksums by rank. The list is empty if a worker's inputs cannot be inspected."""
+        self._batches: list[tuple[int, list[Reading | str]]] = []
+        """The sampler's rank and the samples of the loader's batch, for each pass that has one."""
+        self._checksums: dict[int, Checksums] = {}
         self._has_ended = False
 
-    def note(self, given: Any) -> bool:
-        """Sample the inputs of a forward pass, and return whether this worker's check is done."""
+    def note(self, given: Any, batch: tuple[int, Any] | None = None) -> bool:
+        """Sample the inputs of a forward pass, and return whether this worker's check is done.
+
+        Args:
+            batch: the rank of a `DistributedSampler`, and the latest batch of its loader.
+        """
         from arignote.base import accelerator
 
         leaves = list(inputs.leaves(given))
@@ -82,6 +119,9 @@ class InputCheck:
             return False
         if len(self._passes) < PASSES:
             self._passes.append(_samples_of(leaves))
+            if batch is not None:
+                fields = [one for one in inputs.leaves(batch[1]) if isinstance(one, Tensor | str)]
+                self._batches.append((batch[0], _samples_of(fields[:_MOST_FIELDS]) or []))
         self.compare()
         return self._has_ended
 
@@ -94,30 +134,65 @@ class InputCheck:
         if self._has_ended or len(self._passes) < PASSES:
             return
         if rank not in self._checksums:
-            samples = [sample for samples in self._passes for sample in samples or ()]
+            passes = [*self._passes, *(samples for _, samples in self._batches)]
+            samples = [sample for samples in passes for sample in samples or ()]
             if not all(isinstance(sample, str) or sample.is_ready() for sample in samples):
                 return
-            known = [samples for samples in self._passes if samples is not None]
-            self._checksums[rank] = [*map(_checksum, known)] if len(known) == PASSES else []
-            self._passes = [None] * PASSES
+            self._checksums[rank] = self._own_checksums()
+            self._passes, self._batches = [None] * PASSES, []
         if rank:
             self._notes.send([0], self._checksums[rank])
-        else:
-            for other, note in self._notes.arrived("the inputs of a worker"):
-                self._checksums[other] = note.value
-            if len(self._checksums) < self._workers.size:
-                return
-            self._warn()
-        self._has_ended = True
+            self._has_ended = True
+            return
+        for other, note in self._notes.arrived("the inputs of a worker"):
+            self._checksums[other] = note.value
+        if len(self._checksums) == self._workers.size:
+            self._has_ended = True
+            self._judge([checksums for _, checksums in sorted(self._checksums.items())])
 
-    def _warn(self) -> None:
-        pair = first_equal_pair([checksums for _, checksums in sorted(self._checksums.items())])
+    def _own_checksums(self) -> Checksums:
+        known = [samples for samples in self._passes if samples is not None]
+        ranks = {rank for rank, _ in self._batches}
+        has_one_sampler = len(self._batches) == PASSES and len(ranks) == 1
+        fields = zip(*(samples for _, samples in self._batches), strict=False)
+        return {
+            "inputs": [*map(_checksum, known)] if len(known) == PASSES else [],
+            "sampler_rank": ranks.pop() if has_one_sampler else None,
+            "fields": [[_checksum([sample]) for sample in field] for field in fields],
+        }
+
+    def _judge(self, checksums: Sequence[Checksums]) -> None:
+        from arignote.drop_in.unsupported import stop
+
+        if pair := first_pair_with_one_sampler(checksums):
+            first, second = map(self._name, pair)
+            stop(
+                f"{first} and {second} get the same samples, because both use a DistributedSampler "
+                f"with rank={checksums[pair[0]]['sampler_rank']}, so a part of the dataset is left "
+                "out of each epoch. Pass the global rank to the sampler, or omit its rank "
+                "argument. LOCAL_RANK starts at 0 on every host."
+            )
+        pair = first_equal_pair([own["inputs"] for own in checksums])
         if pair and not of_process.has_named_same_batches:
-            peers = self._workers.peers
-            names = [
-                f"worker {rank} on {env_vars.host_of(rank, peers[rank].host)}" for rank in pair
-            ]
-            say(wording.same_batches(names[0], names[1], PASSES))
+            say(wording.same_batches(self._name(pair[0]), self._name(pair[1]), PASSES))
+
+    def _name(self, rank: int) -> str:
+        return f"worker {rank} on {env_vars.host_of(rank, self._workers.peers[rank].host)}"
+
+
+def first_pair_with_one_sampler(checksums: Sequence[Checksums]) -> tuple[int, int] | None:
+    """Return the first two ranks that get the same samples from samplers of one rank, or None.
+
+    One equal field, such as the labels, is enough, because a dataset may augment the others.
+    """
+    first_with: dict[tuple[int, ...], int] = {}
+    for rank, own in enumerate(checksums):
+        for place, field in enumerate(own["fields"]):
+            if own["sampler_rank"] is not None and len(set(field)) >= _LEAST_DISTINCT:
+                first = first_with.setdefault((own["sampler_rank"], place, *field), rank)
+                if first != rank:
+                    return first, rank
+    return None
 
 
 def first_equal_pair(checksums: Sequence[Sequence[int]]) -> tuple[int, int] | None:

@@ -365,7 +365,7 @@ def meter() -> Meter:
     if (recorder := progress()) is not None:
         created.on_window = recorder.note_window
     register_optimizer_step_post_hook(created.after_step)
-    for patch in patches_of_batches(created.note_batch):
+    for patch in patches_of_batches(lambda sampler, _: created.note_batch(sampler)):
         patch.hold()
     on_repeated_scheduler_steps(created.note_repeated_schedule)
     collectives.timed = created.timed_collective
