@@ -31,7 +31,7 @@ class Classifier(lightning.LightningModule):
 
     def validation_step(self, batch):
         images, labels = batch
-        self.log("accuracy", (self.net(images).argmax(1) == labels).float().mean(), sync_dist=True)
+        self.log("accuracy", (self.net(images).argmax(1) == labels).float().mean())
 
     def configure_optimizers(self):
         return torch.optim.AdamW(self.parameters(), lr=0.003)

@@ -328,8 +328,9 @@ class Lifecycle:
         """
         raise UserError(
             "layers were added, unfrozen or replaced after the model was passed to arignote.attach "
-            "or wrapped in DDP. Only rule='bsp' supports such changes. Attach or wrap the model "
-            "again after the change, or use bsp."
+            "or wrapped in DDP, which this rule does not support. Attach or wrap the model again "
+            "after the change, or use bsp. A DDP script that only unfreezes layers can also use "
+            "qsgd."
         )
 
     def link_changed(self, replica: Replica) -> None:

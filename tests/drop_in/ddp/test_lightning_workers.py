@@ -149,3 +149,31 @@ def test_each_worker_gets_a_simulated_gpu_unless_the_script_knows_its_cluster(cl
     own = [["SingleDeviceStrategy", 0, 1], ["DDPStrategy", 0, 3]]
     assert done.returncode == 0, done.stderr
     assert [json.loads(one)["is"] for one in done.stdout.splitlines()] == 2 * (ours + own)
+
+
+def test_a_script_for_one_device_logs_the_same_metrics_on_two_workers(cli):
+    script = SCRIPT.with_name("logs_metrics.py")
+    ((alone,),), _ = run(cli, [1], script)
+    printed, errs = run(cli, [1, 1], script)
+    assert printed == [[alone], [alone]]
+    assert alone["callback"][1]["rare"] == 4 and alone["callback"][1]["late"] == 4.5
+    assert not re.search(r"recommended to use `self.log\('(?!train)", "".join(errs))
+
+
+FABRIC_WITH_UNUSED = """
+import json, lightning, torch
+fabric = lightning.Fabric(accelerator="cpu")
+net = torch.nn.Linear(1, 1)
+net.unused = torch.nn.Parameter(torch.ones(1))
+model, optimizer = fabric.setup(net, torch.optim.AdamW(net.parameters(), 0.1))
+for _ in range(3):
+    optimizer.zero_grad()
+    fabric.backward(model(torch.full((1, 1), 2.0 * fabric.global_rank)).sum())
+    optimizer.step()
+print(json.dumps({"gradient": net.weight.grad.item(), "unused": net.unused.item()}))
+"""
+
+
+def test_fabric_allows_unused_parameters(cli):
+    printed, _ = run(cli, [1, 1], "-c", FABRIC_WITH_UNUSED)
+    assert printed == [[{"gradient": 1, "unused": 1}]] * 2

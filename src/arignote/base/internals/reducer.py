@@ -182,6 +182,12 @@ def live_wrappers() -> list[Any]:
     return [ddp for ddp in list(_wrappers) if not has_our_reducer(ddp)]
 
 
+def hook_of_rule(ddp: Any) -> CommHook | None:
+    """Return the rule's communication hook, or None if the DDP module has no hook or another."""
+    slot = _slots.get(ddp.reducer)
+    return None if slot is None or slot.wrapper is None else slot.hook
+
+
 def has_same_parameters(ddp: Any) -> bool:
     """Return whether a DDP module's trainable parameters are unchanged since its construction."""
     return _wrappers.get(ddp) == _ids_of_averaged(ddp)

@@ -41,13 +41,17 @@ REASONS: dict[str, dict[str, str]] = {
         "_distributed_broadcast_coalesced _match_all_reduce_for_bwd_pass",
         "torch": "_register_comm_hook _sync_params_and_buffers",
     },
+    "Synchronize unfrozen layers, and allow unused parameters in single-device Lightning scripts": {
+        "Reducer": "prepare_for_backward",
+        "DDPStrategy": "_setup_model setup_module",
+    },
     "Monitor the script's collective calls, and make barriers wait for file sync": {
         "torch": "*all_gather* all_reduce* all_to_all* *barrier *broadcast* gather* reduce "
         "*scatter* *send* *recv* new_group destroy_process_group async_save "
         "_new_process_group_helper",
     },
     "Notice when the script starts to evaluate": {"Module": "train", "DeepSpeedEngine": "forward"},
-    "Measure batch sizes and waiting times for the speedup estimate": {
+    "Measure batch sizes and waiting times, and check that the workers get different batches": {
         "*DataLoaderIter": "_next_data",
         "Work": "wait",
     },
@@ -112,13 +116,18 @@ REASONS: dict[str, dict[str, str]] = {
         "os": "makedirs",
     },
     "Make Lightning and Ultralytics use all workers": {
-        "*Connector": "_set_parallel_devices_and_init_accelerator",
+        "*Connector": "_set_parallel_devices_and_init_accelerator _lazy_init_strategy",
         "Strategy": "setup_optimizer*",
         "Fabric": "_validate_launched init_module",
         "Trainer": "init_module",
         "BaseTrainer": "__init__",
         "Model": "val",
         "ultralytics": "get_save_dir is_dir_writeable *RANK",
+    },
+    "Combine the metrics that a single-device Lightning script logs on each worker": {
+        "_EvaluationLoop": "_store_dataloader_outputs on_run_end",
+        "_LoggerConnector": "on_epoch_end",
+        "_TrainingEpochLoop": "_get_monitor_value",
     },
     "Let Lightning handle SIGTERM without a blocking broadcast in every step": {
         "_SignalConnector": "_sigterm_notifier_fn",

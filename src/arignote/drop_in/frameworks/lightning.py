@@ -3,6 +3,9 @@
 Lightning only uses several hosts if the script says how many there are. So under `arignote run`, we
 configure the first Trainer or Fabric, as well as later ones created by the same line, as in
 cross-validation. Any other Trainer may be meant for a single worker, and would then hang.
+
+If the script was written for one device, we also hide two differences of DDP from it: parameters
+may be unused, and the workers combine their logged metrics (`lightning_metrics.py`).
 """
 
 from __future__ import annotations
@@ -11,13 +14,17 @@ import inspect
 import os
 import re
 import sys
+from collections.abc import Callable
 from functools import cache
 from traceback import walk_stack
 from types import FrameType
+from typing import Any
 
 from arignote.base import wording
+from arignote.base.internals import lightning_results
 from arignote.base.internals.lightning import PACKAGES, Connector, watch
 from arignote.comm.waiting import say
+from arignote.drop_in.frameworks.lightning_metrics import AcrossWorkers
 
 WRAPPERS_OF_COLLECTIVES = tuple(
     f"{package}.{part}" for package in PACKAGES for part in ("strategies", "utilities")
@@ -45,9 +52,14 @@ _first: list[object] = []
 """Identifies the first Trainer or Fabric, to distinguish it from later ones."""
 
 
-def prepare() -> None:
-    """Arrange for Lightning to be configured for multi-node training once it is imported."""
-    watch(_connect, _trains_alone)
+def prepare(allow_unused: Callable[[Any], None]) -> None:
+    """Arrange for Lightning to be configured for multi-node training once it is imported.
+
+    Args:
+        allow_unused: allows a DDP module to have unused parameters.
+    """
+    watch(_connect, _trains_alone, allow_unused)
+    lightning_results.combine_with(AcrossWorkers())
 
 
 def note_wrapper() -> None:

@@ -8,14 +8,14 @@ correct for gradient accumulation that ends in a short batch, and for custom com
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from typing import Any
 
 from torch import Tensor, nn
 
 from arignote.base import internals
-from arignote.base.internals import reducer
+from arignote.base.internals import reducer, reducer_passes
 from arignote.base.internals.patches import Patch
 from arignote.drop_in.shares.shares import WeightedSteps
 from arignote.drop_in.unsupported import stop
@@ -36,6 +36,10 @@ class WeightedGradients:
         self._handles: list[Any] = []
         self.ids: set[int] = set()
         """The ids of the parameters that have these hooks."""
+        self._frozen: list[nn.Parameter] = []
+        """The parameters that get their hooks if the script unfreezes them."""
+        self._accumulators: list[Any] = []
+        self._of_layers: set[int] = set()
         self._factor: float | None = None
         self._has_new_batch = False
         self.is_weighted = weakref.WeakSet[nn.Module]()
@@ -47,6 +51,9 @@ class WeightedGradients:
         """Register the gradient hooks if needed, and identify the batch of this forward pass."""
         if not self._handles:
             self._hook(ddp)
+        if unfrozen := [parameter for parameter in self._frozen if parameter.requires_grad]:
+            self._frozen = [parameter for parameter in self._frozen if not parameter.requires_grad]
+            self._add_hooks(unfrozen)
         self._steps.before_forward(inputs)
         self._has_new_batch = True
 
@@ -61,10 +68,16 @@ class WeightedGradients:
         self.is_weighted.update(layers)
         if layers:
             _patch_sync_norm()
-        of_layers = {id(parameter) for layer in layers for parameter in layer.parameters()}
+        self._of_layers = {id(parameter) for layer in layers for parameter in layer.parameters()}
+        self._frozen = reducer_passes.split_parameters(ddp)[1]
+        self._add_hooks(parameters)
+
+    def _add_hooks(self, parameters: Iterable[nn.Parameter]) -> None:
         for parameter in parameters:
-            hook = partial(self._weigh, id(parameter) not in of_layers)
-            self._handles.append(accumulator_of(parameter).register_prehook(hook))
+            hook = partial(self._weigh, id(parameter) not in self._of_layers)
+            # DDP does not keep the accumulator of an unfrozen parameter alive.
+            self._accumulators.append(accumulator_of(parameter))
+            self._handles.append(self._accumulators[-1].register_prehook(hook))
 
     def _weigh(self, is_due: bool, gradients: Sequence[Tensor | None]) -> tuple[Tensor] | None:
         if self._has_new_batch:
@@ -79,6 +92,7 @@ class WeightedGradients:
         """Remove the gradient hooks until the next forward pass."""
         self.ids = set()
         self.is_weighted.clear()
+        self._accumulators.clear()
         while self._handles:
             self._handles.pop().remove()
 
