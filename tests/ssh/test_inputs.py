@@ -282,6 +282,28 @@ def test_another_hub_revision_stops_the_run_unless_the_worker_updates_it(site, u
     assert ref.read_text() == "b" * 40
 
 
+def test_one_changed_byte_in_a_large_file_is_found(site, homes):
+    for host in ("shared", "b"):
+        (site.homes / host / "labels").write_text("0" * 30_000 + host[0] + "0" * 1_000_000)
+    assert "version of ~/labels" in stopped(site, "(home / 'labels').read_text()\n" + UPDATE)
+
+
+def test_an_optional_secret_is_offered_without_its_directory(site, homes):
+    homes("shared", "settings/secrets.yaml")
+    script = "(path := home / 'settings/secrets.yaml').exists() and path.read_text()\n"
+    assert offered(stopped(site, script + UPDATE)) == ["~/settings/secrets.yaml"]
+
+
+def test_a_host_that_cannot_be_checked_stops_the_run(site, homes):
+    homes("shared", "state")
+    site.customize("""
+if os.environ["HOME"].endswith("/b"):
+    from arignote.ssh.disk import presence
+    presence.examine = lambda *_, **__: os.close(-1)
+""")
+    assert "could not be compared" in stopped(site, "(home / 'state').exists()\n" + UPDATE)
+
+
 def test_no_copy_cannot_leave_a_file_in_the_working_directory_to_be_uploaded(site):
     (site.project / "notes").write_text("PRIVATE")
     assert "add it to .arignoteignore" in stopped(site, "", "--no-copy=notes")

@@ -21,5 +21,5 @@ An agent kills all processes that it started when its channel closes or stays si
 
 A host without this build of Arignote gets a copy of the local Python environment (`python/`). A
 worker can run any command (`worker/`). `disk/privacy.py` decides which files may leave the local
-host, and `differences.py` warns about files that a worker cannot find on its host.
+host, and `inputs/` stops a run whose hosts use different files.
 """

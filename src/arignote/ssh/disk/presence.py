@@ -6,6 +6,7 @@ import os
 import stat
 import zlib
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,6 +16,8 @@ from arignote.ssh.worker import secret_names
 NEW = -1
 """Takes the place of a size if the entry has changed since the workers started."""
 _MOST_NAMES = 20_000
+_MOST_WHOLE_BYTES = 32_000_000
+"""Larger files are only sampled, because the workers wait for the comparison."""
 _PART_BYTES = 16_384
 _TEMPORARY = (".tmp", ".part", ".partial", ".incomplete", ".lock")
 
@@ -25,7 +28,7 @@ class Presence(NamedTuple):
     is_folder: bool
     is_new: bool
     version: str
-    """A file's size and a checksum of sampled contents, which match for identical files. For a
+    """A file's size and a checksum of its contents, which match for identical files. For a
     directory with too many entries for `names`, a checksum of their names."""
     names: dict[str, int] | None
     """The size of each entry in a listed directory, which is 0 for a subdirectory, or `NEW`."""
@@ -34,7 +37,8 @@ class Presence(NamedTuple):
 def examine(locations: list[str], since_ns: int, *, lists: bool) -> Presence | None:
     """Return the state of the first existing path in `locations`, or None if there is none.
 
-    A path that has changed since `since_ns` takes precedence.
+    A path that has changed since `since_ns` takes precedence. With `lists`, a directory is listed,
+    and a file is not read.
     """
     found = []
     for path in map(Path, locations):
@@ -42,7 +46,8 @@ def examine(locations: list[str], since_ns: int, *, lists: bool) -> Presence | N
             status = path.stat()
             is_folder = stat.S_ISDIR(status.st_mode)
             version, names = _listing(path, since_ns) if lists and is_folder else ("", None)
-            version = _sample(path, status.st_size) if stat.S_ISREG(status.st_mode) else version
+            if stat.S_ISREG(status.st_mode) and not lists:
+                version = _checksum(path, status.st_size, status.st_ctime_ns)
             found.append(Presence(is_folder, status.st_ctime_ns >= since_ns, version, names))
     return max(found, key=lambda presence: presence.is_new, default=None)
 
@@ -58,7 +63,10 @@ def is_temporary(name: str) -> bool:
     return name.startswith("tmp") or name.endswith(_TEMPORARY)
 
 
-def _sample(path: Path, size: int) -> str:
+@lru_cache(1024)
+def _checksum(path: Path, size: int, _ctime_ns: int) -> str:
+    if size <= _MOST_WHOLE_BYTES:
+        return f"{size} {zlib.crc32(path.read_bytes())}"
     starts = {max(0, size - _PART_BYTES) * part // 15 for part in range(16)}
     with path.open("rb", 0) as file:
         parts = [os.pread(file.fileno(), _PART_BYTES, start) for start in sorted(starts)]

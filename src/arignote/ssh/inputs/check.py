@@ -11,10 +11,11 @@ import queue
 import shutil
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from arignote.base.errors import UserError
 from arignote.launch_common.hosts import Host
 from arignote.ssh.connection import Event, LostHostError
 from arignote.ssh.console import with_tilde
@@ -39,8 +40,10 @@ _PATIENCE_SECONDS = 30.0
 """How long a reported difference waits for the first step, so that one error can name all."""
 _BUSY_SECONDS, _IDLE_SECONDS = 0.1, 0.5
 """The shortest and the longest interval between comparisons."""
-_LOST = LostHostError, ClosedError, RemoteError, StalledError
-"""The errors of a request to a host. A lost host stops the workers and is reported elsewhere."""
+_LOST = LostHostError, ClosedError
+"""A lost host stops the workers and is reported elsewhere."""
+_FAILED = RemoteError, StalledError, UserError
+"""The errors of a host that is still connected."""
 
 
 class InputCheck:
@@ -127,7 +130,7 @@ class InputCheck:
         self._take_reports(0)
         if moment is not None and (culprit or not self._differences):
             stuck = [culprit if culprit in self._names else HERE] if culprit else []
-            with suppress(*_LOST):
+            with self._asking():
                 verdict = self._comparison.judge(
                     is_over=True, stuck=stuck, may_download=moment is not Moment.END
                 )
@@ -154,11 +157,21 @@ class InputCheck:
             for path, is_relative in ({} if has_read_all else remedies.mentioned()).items()
         }
         found = []
-        with suppress(*_LOST):
+        with suppress(*_LOST, *_FAILED):
             found += remedies.for_mismatches(self._comparison.lacking(host, read), is_forecast=True)
             for one in self._comparison.lacking(host, mentioned):
                 found.append(remedies.for_path(host, one.path, is_forecast=True))
         return found
+
+    @contextmanager
+    def _asking(self) -> Iterator[None]:
+        """Stop the run if a request to a host fails, since its inputs are then unknown."""
+        try:
+            yield
+        except _LOST:
+            pass
+        except _FAILED as error:
+            self._differences = [Difference("", f"they could not be compared ({error})")]
 
     def _run(self) -> None:
         looked_at, has_news = 0.0, False
@@ -169,7 +182,7 @@ class InputCheck:
                 interval = _BUSY_SECONDS if has_news and not self.is_in_doubt else _IDLE_SECONDS
                 has_news |= self._hosts.inputs.is_due.is_set()
                 if len(self._waiting) > had_waiting or time.monotonic() > looked_at + interval:
-                    with suppress(*_LOST):
+                    with self._asking():
                         self._look()
                     looked_at, has_news = time.monotonic(), False
         except Exception as error:
@@ -213,7 +226,7 @@ class InputCheck:
             return  # The attempt is ending, and `finish` explains the failure.
         if may_release or is_asked or is_stuck or is_final:
             moment = Moment.FIRST_STEP if self._waiting else Moment.LATER
-            self._differences = self._check(moment, verdict.mismatches if is_final else [])
+            self._differences += self._check(moment, verdict.mismatches if is_final else [])
         if may_release and not (self._differences or self._is_over.is_set()):
             self._set_doubt(verdict.is_suspicious or inputs.is_due.is_set())
             self._release()
@@ -261,7 +274,7 @@ class InputCheck:
         self, hosts: Collection[str], marks: Callable[[str], dict[str, str | None]]
     ) -> None:
         def send(host: str) -> None:
-            with suppress(*_LOST):
+            with self._asking():
                 self._hosts.by_name[host].agent.torchrun.set_marks(marks(host))
 
         threads = [threading.Thread(target=send, args=[host], daemon=True) for host in hosts]

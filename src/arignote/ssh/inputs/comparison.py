@@ -219,15 +219,16 @@ class Comparison:
                 if use.how in (MISSES, _SKIPS) and (paths := self._wanted(use, use in desperate))
             }
             compared = [u for u in own if u.how in (READS, LISTS) and self._is_compared(u)]
-            asked = {(use.path, use.how == LISTS) for use in (*wanted, *compared)}
-            asked |= {(self._there(use, path), False) for use in wanted for path in wanted[use]}
+            asked = {(use.path, use.how == LISTS) for use in compared}
+            asked |= {(use.path, True) for use in wanted if use.how == MISSES}
+            asked |= {(self._there(use, path), True) for use in wanted for path in wanted[use]}
             answers = self._examine(host, [([path], lists) for path, lists in asked])
             has = dict(zip(asked, answers, strict=True))
             for use, paths in wanted.items():
                 # The worker has created the directory and looked for what it needs, as in a cache.
                 is_searched = (host, self._here(use)) in self.history.searched
-                if not (use.how == MISSES and is_searched and has[use.path, False]):
-                    lacking = [path for path in paths if not has[self._there(use, path), False]]
+                if not (use.how == MISSES and is_searched and has[use.path, True]):
+                    lacking = [path for path in paths if not has[self._there(use, path), True]]
                     if use.how == _SKIPS:
                         self._present.update((host, path) for path in paths.keys() - lacking)
                     found[use] = [Mismatch(host, path, paths[path]) for path in lacking]
@@ -277,7 +278,16 @@ class Comparison:
         # A host may have downloaded an archive, and deleted it after unpacking it.
         has_had = any(self.history.times(use.host, how, path) for how in (READS, WRITES))
         is_present = use.how == _SKIPS and (use.host, path) in self._present
-        return not (has_had or is_present) and self._counts(path)
+        return not (has_had or is_present) and (self._counts(path) or self._is_secret_input(path))
+
+    def _is_secret_input(self, path: Path) -> bool:
+        """Return whether a local worker has read a file such as `secrets.yaml`."""
+        # Hidden files usually hold a library's login, which a worker can do without.
+        is_hidden = any(part.startswith(".") for part in path.parts)
+        if is_hidden or self._is_exempt(path) or not self.history.times(HERE, READS, path):
+            return False
+        is_outside = not path.is_relative_to(Path.cwd())
+        return is_outside and privacy.why_never_copied(path) == privacy.LOOKS_SECRET
 
     def _has_old_entries(self, folder: Path) -> bool:
         with suppress(OSError), os.scandir(folder) as entries:

@@ -17,7 +17,7 @@ from pathlib import Path
 from arignote.base.errors import UserError
 from arignote.ssh import command
 from arignote.ssh.console import with_tilde
-from arignote.ssh.disk import hub_cache, ignore
+from arignote.ssh.disk import hub_cache, ignore, privacy
 from arignote.ssh.files.argument_paths import is_folder
 from arignote.ssh.files.offers import is_too_broad, may_advise, measure_path
 from arignote.ssh.files.project_root import how_to_run_from
@@ -148,7 +148,8 @@ class Remedies:
         if match := HUB_ENTRY.search(str(path)):
             return Path(str(path)[: match.end(1)])
         offer, folder = path, path.parent
-        if not is_folder(path) and may_advise(folder):
+        # A secret is only uploaded if `--copy` names that very file.
+        if not (is_folder(path) or privacy.why_never_copied(path)) and may_advise(folder):
             # A hidden directory often holds a program's credentials.
             hidden = [p for p in path.parents if p.name.startswith(".") and not _is_above(p)]
             is_dataset = counts[folder] >= _MANY

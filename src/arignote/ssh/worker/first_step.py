@@ -1,6 +1,6 @@
 """Hold a worker before its first update, until the launcher has checked the hosts' inputs.
 
-The launcher's side is in `files/input_check.py`. It talks to the workers through files in the
+The launcher's side is in `ssh/inputs/check.py`. It talks to the workers through files in the
 control directory, so a worker needs no round trip after its first step.
 """
 
