@@ -196,7 +196,7 @@ if rank:
     kept = {"aside/me@b/notes": "OLD clone"}
     assert site.files() == {**mine, **kept, "results": "mine, new", "compiled": "new"}
     assert (own_path / "results").read_text() == "old clone"
-    assert "/notes to a directory that is not synced" in err
+    assert "/notes to a path that is not synced" in err
 
 
 def test_an_import_by_the_absolute_path_takes_the_copy(site):

@@ -12,6 +12,7 @@ from arignote.ssh.console import Console, with_tilde
 from arignote.ssh.disk import privacy
 from arignote.ssh.disk.backups import remove_empty_folders
 from arignote.ssh.files import offers
+from arignote.ssh.files.fingerprint import has_files
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.remedy import Difference, Moment, Remedy
 from arignote.ssh.results import ledger
@@ -33,12 +34,13 @@ class Collector:
         self.is_complete = True
         hosts.inputs.add_check(self._check)
 
-    def collect(self, *, is_last: bool, keeps_backups: bool) -> None:
+    def collect(self, *, is_last: bool, keeps_backups: bool, most_gb: float) -> None:
         """Fetch the remaining results after the workers have exited.
 
         Args:
             is_last: whether the workers will not be restarted.
             keeps_backups: whether to keep the older local files that results have replaced.
+            most_gb: the size limit for a directory that is fetched into `.arignote/aside`.
         """
         exchange = self.exchange
         if not exchange.names:
@@ -49,7 +51,7 @@ class Collector:
         for host in exchange.names:
             try:
                 strays = Strays(self._hosts, self._console, exchange, host)
-                self.is_complete &= strays.fetch()
+                self.is_complete &= strays.fetch(most_gb)
                 if is_last:
                     self._hosts.beside(lambda: self._clean_up(host))  # noqa: B023
             except OSError:
@@ -78,7 +80,9 @@ class Collector:
                     continue
                 if exchange.has_own_disk(host, folder, there):
                     what = f"{host} writes results to {with_tilde(folder)}, which is not synced"
-                    yield Difference(host, what, Remedy([folder]))
+                    # A yes would upload the existing files, which only a remote host has chosen.
+                    is_empty = not has_files([str(folder)])
+                    yield Difference(host, what, Remedy([folder]), is_confirmed=is_empty)
 
     def _clean_up(self, host: str) -> None:
         """Delete a host's parts of the Trainer's checkpoints, now that the local host has them.

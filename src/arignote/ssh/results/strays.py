@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
+from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -11,16 +13,25 @@ from functools import cache
 from pathlib import Path
 
 from arignote.base.errors import quantity, shorten
-from arignote.ssh.console import Console, with_tilde
+from arignote.ssh.console import Console, size_text, with_tilde
 from arignote.ssh.disk import privacy
 from arignote.ssh.disk.backups import make_folder, remove_empty_folders
-from arignote.ssh.disk.listing import OURS, Entry, entry_at, identity, is_plain, is_same
+from arignote.ssh.disk.listing import (
+    OURS,
+    Entry,
+    entry_at,
+    identity,
+    is_console_output,
+    is_plain,
+    is_same,
+)
 from arignote.ssh.files import offers, shards
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.remedy import Remedy
 from arignote.ssh.results import ledger, transfer
 from arignote.ssh.results.exchange import Exchange
 from arignote.ssh.results.ledger import LOCAL
+from arignote.ssh.worker.results import Action
 
 _TEMPORARY = re.compile(r"/dev/|(/var)?/tmp/tmp[a-z0-9_]{8}")
 """Matches shared memory, and the names that `tempfile` chooses."""
@@ -35,11 +46,12 @@ class Strays:
         self._hosts, self._console, self._exchange, self._host = hosts, console, exchange, host
         self._agent, self._is_of_cache = exchange.agent(host), cache(ledger.is_of_cache)
 
-    def fetch(self) -> bool:
+    def fetch(self, most_gb: float) -> bool:
         """Fetch the host's stray results, and return whether all of them have arrived."""
         found, _ = self._hosts.beside(self._find)
-        if not found:
-            return True
+        left = self._leave_large(found, most_gb)
+        if not (found := {path: one for path, one in found.items() if path not in left}):
+            return not left
         title = f"fetching {quantity(len(found), 'file')} from {self._host}"
         with self._console.progress(title, sum(e.size for _, e in found.values())) as count:
             problems, _ = self._hosts.beside(lambda: self._download_all(found, count))
@@ -51,15 +63,37 @@ class Strays:
                 f"{self._host} to the local host ({next(iter(problems.values()))}). Copy the "
                 "files manually, or pass their directory to --no-copy if you do not need them."
             )
-        return not problems
+        return not (problems or left)
+
+    def _leave_large(self, found: Found, most_gb: float) -> set[Path]:
+        """Name and return the files in each directory that exceeds the size limit.
+
+        Such a directory is more often a host's own dataset than a result. Checkpoints do not count.
+        """
+        sizes: Counter[Path] = Counter()
+        outputs = self._exchange.ledger.outputs[self._host]
+        others = [
+            path
+            for path in found
+            if not (shards.may_be_shard(path.name) or any(map(path.is_relative_to, outputs)))
+        ]
+        for path in others:
+            sizes.update(dict.fromkeys(path.parents, found[path][1].size))
+        large = {folder for folder, size in sizes.items() if size > 1e9 * most_gb}
+        left: set[Path] = set()
+        for folder in sorted(large - {folder.parent for folder in large if folder.name}):
+            left |= (some := {path for path in others if folder in path.parents})
+            there = os.path.commonpath([found[path][0] for path in some])
+            self._console.say(
+                f"the run wrote {size_text(sizes[folder])} to {self._host}:{there}, which exceeds "
+                "launch.copy_gb and was not copied back. Copy it manually if it is a result. "
+                f"Otherwise, add --no-copy {shlex.quote(str(folder))} to leave it on that host."
+            )
+        return left
 
     def _find(self) -> Found:
         exchange, host = self._exchange, self._host
-        files = {
-            p: some[host].there
-            for p, some in exchange.ledger.files.items()
-            if host in some and LOCAL not in some
-        }
+        files = {p: some[host].there for p, some in exchange.ledger.files.items() if host in some}
         files = {path: there for path, there in files.items() if self._is_result(path)}
         states = zip(
             files.items(), self._agent.states([*files.values()]) if files else [], strict=True
@@ -81,6 +115,7 @@ class Strays:
     def _is_result(self, path: Path) -> bool:
         if (
             path.suffix == ".lock"
+            or self._is_per_host(path)
             or self._exchange.is_no_copy(path)
             or self._is_of_cache(path.parent)
         ):
@@ -92,15 +127,24 @@ class Strays:
         is_private = ledger.is_of_library(path.parent) or _TEMPORARY.match(str(path))
         return shards.may_be_shard(path.name) or not is_private
 
+    def _is_per_host(self, path: Path) -> bool:
+        """Return whether other hosts wrote a file under the same name, so that it is no result."""
+        writers = self._exchange.ledger.files.get(path, {})
+        if not writers.keys() - {self._host}:
+            return False
+        # If the workers append to one file or fill parts of it, each host has only its own part.
+        own = writers.get(self._host)
+        is_part = own is not None and own.action in (Action.APPENDS_TO_NEW, Action.EDITS)
+        return not is_part or is_console_output(str(path))
+
     def _has_arrived(self, path: Path, theirs: Entry) -> bool:
         """Return whether the local host has this file, or has written its own under that name."""
         exchange, ours = self._exchange, entry_at(path.parent, path.name)
         if (known := exchange.fetched.get(path)) and known.host == self._host:
             return identity(known.theirs) == identity(theirs)
-        writers = exchange.ledger.files.get(path, {})
         is_new = ours is not None and ours.ctime_ns >= exchange.begun_ns
-        is_own = LOCAL in writers or (is_new and not (known or path.is_relative_to(Path.cwd())))
-        return is_own or is_same(ours, theirs)
+        is_known = known or exchange.ledger.files.get(path, {}).get(LOCAL)
+        return is_same(ours, theirs) or (is_new and not (is_known or Path.cwd() in path.parents))
 
     def _download_all(self, found: Found, count: Callable[[int], None]) -> dict[Path, str]:
         problems, folder = {}, Path.cwd() / OURS
@@ -125,7 +169,7 @@ class Strays:
         if not (is_inside or privacy.why_never_copied(folder)) and offers.may_advise(folder):
             advice = f" Add {Remedy([folder])} to get such files in that directory."
         self._console.say(
-            f"{self._host} wrote {shorten(list(map(with_tilde, paths)))} to a directory that is "
-            "not synced with the local host, so the output was saved in "
+            f"{self._host} wrote {shorten(list(map(with_tilde, paths)))} to a path that is not "
+            "synced with the local host, so the output was saved in "
             f"{os.path.relpath(self._exchange.aside.folder)} instead.{advice}"
         )

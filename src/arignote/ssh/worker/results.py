@@ -19,6 +19,8 @@ from arignote.ssh.worker.scope import path_and_parents
 
 LOG = "writes.jsonl"
 """The file in the control directory to which all workers of a host append their `Write` records."""
+_OF_DATASETS = re.compile(r"/cache-\w+\.arrow$")
+"""`datasets` caches the results of `map` next to a dataset that it has loaded from disk."""
 _GENERAL = ("/", "/tmp", "/var/tmp", "/dev/shm")
 """Like a home directory, these directories are never shared between hosts."""
 _BURST, _BURST_SECONDS, _SHARE = 32, 5.0, 0.01
@@ -57,7 +59,7 @@ class ResultWrites:
         is_of_library: returns whether a directory holds a library's own files, such as a cache.
     """
 
-    def __init__(self, agent: Agent, is_of_library: Callable[[str], bool]) -> None:
+    def __init__(self, agent: Agent, is_of_library: Callable[..., bool]) -> None:
         self._agent, self._is_of_library = agent, is_of_library
         self._control = os.environ[CONTROL_VARIABLE]
         self._folders: set[str] = set()
@@ -69,12 +71,15 @@ class ResultWrites:
     def before_write(self, path: Any, whole: str, mode: str) -> None:
         """Record that `path`, which resolves to `whole`, is about to be opened in `mode`."""
         folder = os.path.dirname(whole)
-        if self._is_of_library(folder):
+        if self._is_of_library(folder, writes=True) or _OF_DATASETS.search(whole):
             return
-        if is_placeholder(_target(whole)):
+        if is_placeholder(target := _target(whole)):
             # From now on, this host has a version of its own.
+            is_updated = "+" in mode and "w" not in mode and self.download(whole)
             with suppress(OSError):
                 posix.unlink(whole)
+                if is_updated:
+                    _copy(target, whole)
         self.note_name(path, whole)
         self.make_folder(folder)
         keeping = Action.EDITS if posix.access(whole, os.F_OK) else Action.APPENDS_TO_NEW
@@ -96,7 +101,7 @@ class ResultWrites:
 
     def after_move(self, old: str, new: str) -> None:
         """Record that a file or directory was renamed to the unsynced path `new`."""
-        if not self._is_of_library(os.path.dirname(new)):
+        if not (self._is_of_library(os.path.dirname(new), writes=True) or _OF_DATASETS.search(new)):
             is_folder = posix.access(f"{new}/", os.F_OK)
             self.record(Action.MOVES_FOLDER if is_folder else Action.MOVES, new, old)
 
@@ -213,3 +218,15 @@ def _target(path: str) -> str:
     with suppress(OSError):
         return posix.readlink(path)
     return ""
+
+
+def _copy(source: str, target: str) -> None:
+    """Copy a file to a new path without going through our patches."""
+    old = posix.open(source, os.O_RDONLY)
+    new = posix.open(target, os.O_WRONLY | os.O_CREAT, os.fstat(old).st_mode & 0o777)
+    try:
+        while os.sendfile(new, old, None, 1 << 30):
+            pass
+    finally:
+        os.close(old)
+        os.close(new)
