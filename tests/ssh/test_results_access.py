@@ -23,7 +23,8 @@ def test_a_run_without_a_local_worker_asks_for_its_output_directory(site, homes,
     site.customize("""
 if os.environ["HOME"].endswith("/c"):
     def symlink_to(path, target, real=pathlib.Path.symlink_to):
-        real(pathlib.Path("/proc/none") if "/homes/shared/" in str(path) else path, target)
+        is_local = str(path).startswith(os.environ["HOMES"] + "/shared/")
+        real(pathlib.Path("/proc/none") if is_local else path, target)
     pathlib.Path.symlink_to = symlink_to
 """)
     script, results = SCRIPT.format(early), site.homes / "shared/results"

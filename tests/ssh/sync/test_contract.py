@@ -331,10 +331,11 @@ if rank == 1:
         try:
             sys.exit(open(name).name)
         except FileNotFoundError:
-            pass
+            print("not found")
 barrier()
 """
-    _, err = run(site, script)
+    out, err = site.run(script, code=2)
+    assert out.count("not found") == 6 and "me@b needs token.pem, which was not copied" in err
     assert (site.project / ".env").read_text() == "mine"
     assert not os.path.lexists(site.project / "up") and not os.path.lexists(site.project / "etc")
     assert "the symlink etc, up from another host points outside" in err

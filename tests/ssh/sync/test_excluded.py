@@ -108,10 +108,10 @@ def link_dataset(site, patterns, here, there):
     [
         ("*.npy", {"a.npy": "1", "sub/b.npy": "1"}, None, ""),
         ("*.npy", {"a.npy": "SECRET"}, {"a.npy": "old123"}, "a.npy has different contents"),
-        ("*.npy", {"SECRET.npy": "SECRET", "SECRET/a.npy": ""}, {}, ""),
+        ("*.npy", {"XSECRETX.npy": "SECRET", "XSECRETX/a.npy": ""}, {}, ""),
         ("*.npy", {}, {"sub/a.npy": "old"}, "sub/a.npy exists only on that host"),
         ("data/raw/", {"raw/deep/a": "SECRET"}, {"raw/deep/a": "old"}, "raw/deep/a has different"),
-        ("data", {"SECRET/a": "SECRET"}, {}, "SECRET/a is missing on that host"),
+        ("data", {"XSECRETX/a": "SECRET"}, {}, "XSECRETX/a is missing on that host"),
     ],
     ids=["identical", "outdated", "only local", "only remote", "directory", "incomplete"],
 )
@@ -145,9 +145,11 @@ def test_a_file_that_is_no_longer_excluded_is_compared_despite_cached_hashes(sit
 def test_a_copy_hides_a_host_s_own_version_of_an_excluded_argument(site, others):
     files = {"sub/a.npy": "1", "sub/labels.csv": "same"}
     link_dataset(site, "*.npy", files, files | {"sub/a.npy": "old"})
-    script = "assert Path(sys.argv[1]).expanduser().exists() == (rank == 0)"
-    _, err = site.run(script, "--copy=~/corpus", arguments=["~/corpus/sub/a.npy", *others])
-    assert "the argument ~/corpus/sub/a.npy is excluded" in err and "own version" not in err
+    script = "print(rank, Path(sys.argv[1]).expanduser().exists())"
+    arguments = ["~/corpus/sub/a.npy", *others]
+    out, err = site.run(script, "--copy=~/corpus", arguments=arguments, code=2)
+    assert "0 True" in out and "1 False" in out and "me@b needs ~/corpus/sub/a.npy" in err
+    assert "the argument ~/corpus/sub/a.npy is excluded" in err and "different version" not in err
 
 
 @pytest.mark.usefixtures("homes")
@@ -272,7 +274,7 @@ for step in range(2 * (rank == 0)):
     shutil.rmtree("ckpt/sub"), write("ckpt/sub/b", "new")
     os.remove("saves/c.pt"), write("saves/c.pt", "new")
 """
-    _, err = site.run(script, "--no-copy=ckpt", "--no-copy=saves")
+    _, err = site.run(script, "--no-copy=ckpt", "--no-copy=saves/c.pt", "--no-copy=d.pt")
     assert f"a worker on me@b cannot see {named} (excluded by .arignoteignore)" in err
     assert backups(site) == sorted(old.values())
 
