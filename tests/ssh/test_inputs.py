@@ -162,7 +162,7 @@ def test_all_missed_files_are_offered_with_their_own_directories(site, homes, mi
 
 
 def test_a_later_miss_stops_the_run_and_what_it_replaced_is_backed_up(site, homes):
-    homes("shared", "sets/eval", "out/old/weights", "out/last", "out/moved over")
+    homes("shared", "sets/eval", "out/old/weights", "out/last", "out/moved over", "out/edited")
     (site.project / "best").write_text("good")
     script = """
 step(), (home / "sets/eval").exists()
@@ -172,6 +172,8 @@ if not rank:
     write("best", "bad"), write(home / "out/last", "bad"), write(home / "out/last", "worse")
     shutil.rmtree(home / "out/old"), write(home / "out/new"), write(home / "out/new", "again")
     os.replace(home / "out/new", home / "out/moved over")
+    with open(home / "out/edited", "r+") as file:
+        file.write("bad")
 meet("replaced")
 while True:
     step()
@@ -179,7 +181,9 @@ while True:
     _, err = site.run(STEP + script, code=2)
     assert "me@b is missing ~/sets/eval" in err and "were backed up to" in err
     kept = {p.rpartition("/")[2]: text for p, text in site.files().items() if "aside/" in p}
-    assert kept == {"best": "good", "last": "shared", "weights": "shared", "moved over": "shared"}
+    assert kept == {"best": "good"} | dict.fromkeys(
+        ["last", "weights", "moved over", "edited"], "shared"
+    )
 
 
 def test_backups_are_removed_when_the_miss_was_harmless(site, homes):
@@ -292,6 +296,17 @@ def test_an_optional_secret_is_offered_without_its_directory(site, homes):
     homes("shared", "settings/secrets.yaml")
     script = "(path := home / 'settings/secrets.yaml').exists() and path.read_text()\n"
     assert offered(stopped(site, script + UPDATE)) == ["~/settings/secrets.yaml"]
+
+
+def test_an_outside_dotenv_file_is_only_needed_for_its_settings(site, homes):
+    homes("shared", "work/.env")
+    script = "print((path := home / 'work/.env').is_file() and path.read_text())\n"
+    (site.homes / "shared/work/.env").write_text("HF_TOKEN=hf_madeUp0123456789abcdef\n")
+    trains(site, script)
+    (site.homes / "shared/work/.env").write_text("LR=0.001\n")
+    assert offered(stopped(site, script + UPDATE)) == ["~/work/.env"]
+    assert not list((site.homes / "b").rglob(".env"))
+    assert "False" not in trains(site, script, "--copy=~/work/.env")
 
 
 def test_a_host_that_cannot_be_checked_stops_the_run(site, homes):

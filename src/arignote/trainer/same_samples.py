@@ -113,7 +113,9 @@ def _read(dataset: Dataset, samples: Iterable[tuple[str, int]]) -> _Summaries:
             )
             for role, tensors in (("input", batch.inputs), ("target", batch.targets)):
                 # The keys of a dict may come from a set, whose order depends on the process.
-                parts = [tensors[k] for k in sorted(tensors)] if type(tensors) is dict else tensors
+                parts: Any = tensors
+                if type(parts) is dict:
+                    parts = [parts[key] for key in sorted(parts)]
                 for position, tensor in enumerate(tensors_in(parts)):
                     found[_Place(split, index, role, position)] = _summarize(tensor)
     return found

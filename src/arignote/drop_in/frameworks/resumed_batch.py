@@ -63,7 +63,7 @@ def _position_check(error: str) -> Any:
     """
     from transformers import TrainerCallback
 
-    class PositionCheck(TrainerCallback):
+    class PositionCheck(TrainerCallback):  # type: ignore[misc]
         def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
             # The step and the epoch are the checkpoint's, but `max_steps` is already this run's.
             if state.max_steps <= 0 or state.epoch is None:

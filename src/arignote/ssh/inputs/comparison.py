@@ -24,6 +24,8 @@ from arignote.ssh.files.offers import is_too_broad
 from arignote.ssh.files.path_names import PathNames, is_in_mirror
 from arignote.ssh.inputs.history import HERE, History
 from arignote.ssh.protocol.agent import Outside
+from arignote.ssh.sync.withheld_uses import settings_in
+from arignote.ssh.worker import secret_names
 from arignote.ssh.worker.outside_uses import BURST, LISTS, MISSES, READS, SEEKS, WRITES
 from arignote.ssh.worker.reports import Used
 
@@ -204,9 +206,13 @@ class Comparison:
         is_cache = path.suffix == ".cache" or is_of_each_host(str(path))
         is_cache |= any(map(path.is_relative_to, self._environments))
         is_synced = Path.cwd().is_relative_to(path) or path.is_relative_to(Path.cwd())
-        return not (
-            is_cache or is_synced or self._is_exempt(path) or privacy.why_never_copied(path)
-        )
+        if is_cache or is_synced or self._is_exempt(path):
+            return False
+        why = privacy.why_never_copied(path)
+        if why == privacy.LOOKS_SECRET and secret_names.is_dotenv(path.name):
+            # A script trains in the same way without its tokens, but not without its settings.
+            return HERE in self.history.readers.get(path, {}) and bool(settings_in(path))
+        return not why
 
     def _compare(self, uses: Collection[Use], desperate: set[Use]) -> dict[Use, list[Mismatch]]:
         """Return the differences for each access, with at most one request per host."""
