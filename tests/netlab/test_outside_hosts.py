@@ -48,7 +48,7 @@ def test_data_and_a_model_come_along_and_the_last_advice_works(lab):
         note last {RUN} {remedy} train.py "../data sets" $HOME/last more""",
         SCRIPT,
     )
-    stale, first, last = lab.log("stale", code=2), lab.log("first", code=2), lab.log("last")
+    stale, first, last = lab.log("stale", code=2), lab.log("first", code=1), lab.log("last")
     assert "b has a different version of /tmp/labels (y is missing on that host)" in stale
     assert re.search("copied .* the model example/gated.* to b", stale + first), first
     assert f"Add {remedy} " in first
