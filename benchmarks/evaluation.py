@@ -27,6 +27,7 @@ from tempfile import TemporaryDirectory
 
 import click
 from links import plan
+from links.choices import choice_in
 from links.launch import ROOT, RunError, result_of
 from links.plan import Result, Run
 from same_job import FILL_CACHES
@@ -38,7 +39,7 @@ PAIRS += [(plan.FIRST_EVALUATES, seed) for seed in plan.SEEDS[:2]]
 
 def figures_of(result: Result) -> list[float]:
     """Return a run's mean step time, its ratio to the median step time, and its loss."""
-    if not any("trickle" in line for line in result["lines"]):
+    if choice_in(result["lines"]) != "`trickle`":
         raise RunError(f"auto has not switched to trickle: {result['lines']}")
     mean = result["mean_step_seconds"]
     return [mean, mean / result["step_seconds"], result["loss"]]

@@ -172,7 +172,8 @@ class ReplacedWeights:
         """Return whether the script has put other weights into the module since the last step."""
         parts, size = self._judge(self._probe.read())
         # A small change may be an EMA, unless the script makes such a change after every step.
-        return bool(parts or self._loaded or (size and not self._recent))
+        usual = max((earlier for earlier, _ in self._recent), default=0.0)
+        return bool(parts or self._loaded or size > 2 * usual)
 
     @contextmanager
     def averaging(self) -> Iterator[None]:

@@ -34,6 +34,11 @@ def test_ddp(cli):
 
 
 @slow
+def test_a_worker_that_has_destroyed_its_group_is_not_awaited(cli):
+    assert "waited" not in run(cli, "ab", FIXED, "ddp", "the_others_destroy_their_group")
+
+
+@slow
 def test_the_timeout_does_not_run_while_a_worker_still_trains(cli):
     run(cli, "ab", FIXED, "ddp", "a_slower_worker_is_awaited")
 

@@ -287,6 +287,19 @@ def the_last_worker_ends():
     sys.exit()
 
 
+def the_others_destroy_their_group():
+    """This must be the last case."""
+    loop = Loop().train()
+    if RANK == 0:
+        loop.evaluate()
+        assert loop.averagings == 0
+        Path("evaluated").touch()
+        print("FINISHED")
+    dist.destroy_process_group()
+    wait_for_file("evaluated")
+    sys.exit()
+
+
 def wait_for_file(name):
     while not Path(name).exists():
         time.sleep(0.01)

@@ -78,6 +78,9 @@ def model_holds_masters(zero: Any) -> bool:
     The model's own copy of this worker's partition must equal the master weights, and the script
     must not have gathered any parameters that stage 3 would release.
     """
+    # `offload_states` has moved the weights away from the rule's state.
+    if any(state.name.endswith("_params") for state in getattr(zero, "offloaded_states", ())):
+        return False
     if _is_stage_3(zero):
         parameters = [one for group in zero.fp16_groups for one in group]
         if any(one.ds_status.name != "NOT_AVAILABLE" and not one.ds_persist for one in parameters):

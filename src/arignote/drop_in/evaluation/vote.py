@@ -136,7 +136,8 @@ class Votes:
         def is_past(peer: Worker) -> bool:
             passes, calls = peer.position
             has_trained = (passes, peer.forwards) > (place.passes, place.forwards)
-            return has_trained or calls > place.collectives
+            has_left = peer.has_left and not self._journal.own.has_left
+            return has_trained or has_left or calls > place.collectives
 
         return self._failed == place or any(map(is_past, self._journal.peers))
 

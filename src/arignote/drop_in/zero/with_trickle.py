@@ -158,7 +158,8 @@ class Trickling:
 
     def can_average(self) -> bool:
         """Return False during a step, and if the script has loaded or gathered any weights."""
-        return self._masters.are_in_model()
+        # DeepSpeed needs the process group to copy the master weights to the model.
+        return torch.distributed.is_initialized() and self._masters.are_in_model()
 
     @contextmanager
     def averaging(self) -> Iterator[Masters]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-_DOTENV = r".*\.env|\.env[._-](?!(example|sample|template|dist)$).*"
+_DOTENV = r".*\.env|\.env[._-](?!(example|sample|template|dist)~?$).*"
 _CERTAIN = re.compile(
     rf"{_DOTENV}|.*\.(pem|key|p12|pfx|ppk)|id_(rsa|dsa|ecdsa|ed25519).*"
     r"|\.(envrc|ssh|aws|gnupg|kube|netrc|pypirc|git-credentials|npmrc|pgpass|huggingface|docker"
