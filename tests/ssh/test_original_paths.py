@@ -27,13 +27,15 @@ def test_a_symlinked_module_is_imported_through_its_parent_directory(site, disk)
     (site.project / "links").mkdir()
     for name in ("regular", "namespace", "single.py"):
         (site.project / "links" / name).symlink_to(disk / name)
-    site.run("""
+    script = """
 import importlib.util
 sys.path.append("../only here")
 import regular, namespace.part, single
 assert regular.WIDTH == namespace.part.WIDTH == single.WIDTH == 4
 assert bool(importlib.util.find_spec("private")) == (rank == 0)
-""")
+"""
+    assert "me@b could not import private" in site.run(script, code=2)[1]
+    site.run(script, f"--no-copy={disk}/private.py")
 
 
 def test_audio_and_hdf5_readers_are_redirected_to_the_copy(site, disk):
