@@ -54,7 +54,7 @@ if sys.argv[1:]:
     assert out == f"[worker 1 on me@b] {there} {arguments} edited\n"
     assert (
         "not copied to remote hosts: .env (looks like a secret), outside (symlink to an outside "
-        "path). If"
+        "path)\n"
         in err
         and "copied 4 files" in err
     )
@@ -402,7 +402,8 @@ def test_a_relay_that_we_have_killed_is_no_broken_tunnel(capfd):
 
     hosts = Mock(ask_living=lambda *_, **__: report(2))
     folders = Mock(root=Path("/a"), paths={"b": "/b"})
-    attempt = Attempt(Mock(placed=[], folders=folders, on_all=lambda *_: []), hosts, Console())
+    start = Mock(placed=[], folders=folders, on_all=lambda *_: [])
+    attempt = Attempt(start, hosts, Console(), Mock(has_failed=lambda: False))
     report(1)
     attempt.run([])
     said = capfd.readouterr().err

@@ -120,6 +120,8 @@ def test_a_secret_in_a_message_is_replaced_with_its_name(monkeypatch, tmp_path):
         monkeypatch.setenv(name, str(value))
     rest = f" in {tmp_path} by length"
     assert without_secrets(f"--token=hf_made.up{rest}") == f"--token=$HF_TOKEN{rest}"
+    monkeypatch.setenv("HF_TOKEN", "secret")
+    assert without_secrets("secrets: --token=secret") == "secrets: --token=$HF_TOKEN"
 
 
 def test_no_error_and_no_dry_run_prints_a_secret(site):

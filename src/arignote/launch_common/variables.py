@@ -94,7 +94,11 @@ def without_secrets(text: str) -> str:
         # PWD and SSH_AUTH_SOCK, for example, only hold paths.
         if not (may_be_setting(name, value) or (value[0] == "/" and os.path.lexists(value)))
     }
-    values = "|".join(map(re.escape, sorted(names, key=len, reverse=True)))
+    # A password such as "train" must not match within another word.
+    values = "|".join(
+        rf"\b{value}\b" if value.isalpha() else re.escape(value)
+        for value in sorted(names, key=len, reverse=True)
+    )
     return re.sub(values, lambda found: f"${names[found[0]]}", text) if names else text
 
 

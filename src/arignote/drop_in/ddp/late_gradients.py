@@ -49,19 +49,22 @@ class _Bucket:
 
 
 def to_average(
-    ddp: Any, trained: Sequence[nn.Parameter], frozen: Sequence[nn.Parameter]
+    ddp: Any, trained: Sequence[nn.Parameter], frozen: Sequence[nn.Parameter], *, has_begun: bool
 ) -> list[nn.Parameter]:
     """Return the parameters among `frozen` that the script now trains.
 
     Args:
         trained: the parameters that were trainable when DDP was built.
+        has_begun: whether the last pass averaged unfrozen layers. The optimizers then no longer
+            matter, because each worker garbage-collects a replaced optimizer in a different step.
     """
     unfrozen = [parameter for parameter in frozen if parameter.requires_grad]
     groups = (group for optimizer in list(optimizers.created) for group in optimizer.param_groups)
     optimized = {id(parameter) for group in groups for parameter in group["params"]}
     # A GAN may unfreeze a whole model, or one worker may do so for a saliency map, without training
     # these layers. But if no optimizer has the model's parameters, we cannot tell what is trained.
-    if not optimized.isdisjoint(map(id, trained)) and optimized.isdisjoint(map(id, unfrozen)):
+    is_known = not (has_begun or optimized.isdisjoint(map(id, trained)))
+    if is_known and optimized.isdisjoint(map(id, unfrozen)):
         return []
     if feature := reducer_passes.feature_against_late_averaging(ddp, unfrozen):
         stop(

@@ -102,9 +102,11 @@ class _Passes:
 
     def expect(self) -> None:
         """Record that the reducer will synchronize the next backward pass."""
-        self._unfrozen = []
+        has_begun, self._unfrozen = bool(self._unfrozen), []
         if any(map(_requires_grad, self._frozen)):
-            self._unfrozen = late_gradients.to_average(self._ddp(), self._trained, self._frozen)
+            self._unfrozen = late_gradients.to_average(
+                self._ddp(), self._trained, self._frozen, has_begun=has_begun
+            )
         if self._unfrozen or (self._is_started and not self._has_all_hooks):
             self.start()
         self._is_expected = self._is_started

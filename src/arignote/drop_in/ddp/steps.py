@@ -111,7 +111,7 @@ class Steps(EntryPoint):
         self._meter.begin(source)
 
     def watch_frozen_weights(self) -> None:
-        """Under `trickle`, warn if frozen weights diverge, because the rule never sends them."""
+        """Under `trickle`, check if frozen weights diverge, because the rule never sends them."""
         session = self.session
         parameters = common_parameters(session.module)
         frozen = [name for name, parameter in parameters.items() if not parameter.requires_grad]

@@ -129,10 +129,7 @@ def _tables() -> Iterator[str]:
 
 
 def _ledger(name: str) -> Path:
-    folder = mirrors_folder().with_name("datasets")
-    with suppress(OSError):
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    return folder / f"{name}.jsonl"
+    return mirrors_folder().with_name("datasets") / f"{name}.jsonl"
 
 
 def _variables(ledger: Path, begun_ns: int) -> dict[str, str]:
@@ -158,5 +155,8 @@ def _read(ledger: Path) -> list[_Line]:
 
 def _write(ledger: Path, lines: Iterable[_Line], mode: str) -> None:
     # If the local ledger is lost, the remote hosts only compute their results again.
-    with suppress(OSError), ledger.open(mode) as file:
-        file.write("".join(f"{json.dumps(line)}\n" for line in lines))
+    with suppress(OSError):
+        if text := "".join(f"{json.dumps(line)}\n" for line in lines):
+            ledger.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with ledger.open(mode) as file:
+            file.write(text)

@@ -26,6 +26,7 @@ def note_rename(path: str) -> None:
     with suppress(OSError):
         files = [path] if path.endswith(".arrow") else [f"{path}/{n}" for n in posix.listdir(path)]
         lines = [json.dumps([file, posix.stat(file).st_mtime_ns, begun_ns]) for file in files]
+        os.makedirs(os.path.dirname(ledger), 0o700, exist_ok=True)
         # `posix` bypasses our patches, and a single write keeps workers' lines from interleaving.
         handle = posix.open(ledger, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         try:
