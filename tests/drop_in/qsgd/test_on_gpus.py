@@ -23,8 +23,9 @@ def test_nccl_carries_the_messages_on_one_communicator(cli, hosts):
     found, said = results(cli, hosts, "qsgd:bits=4", 8, ARIGNOTE_CONNECT="direct")
     assert found["identical"] and 0.001 < found["distance"] < 0.3
     assert found["communicators"] == 1
-    # The first pass may check the kernels, and the sixth reads the timings.
-    assert set(found["passes with waits"]) - {0} == {5}
+    # The first pass may check the kernels, and the sixth reads the timings. The third and fifth
+    # read the previous pass's comparison of the weights, whose intervals double.
+    assert set(found["passes with waits"]) - {0} == {2, 4, 5}
     assert said.count("cannot use its Triton kernels") == 1
 
 

@@ -83,7 +83,7 @@ fsdp.after_reductions(never_called)
 fsdp.before_checkpoint(never_called)
 fsdp.replace_factories(never_called)
 fsdp.replace_question_of_generate(never_called)
-lightning.watch(never_called, never_called)
+lightning.watch(never_called, never_called, never_called)
 lightning._patch_public_classes()
 lightning.replace_sigterm_check(None)
 for patch in (*rendezvous.patches_of_meshes(), *rendezvous.patches_of_default_device(never_called)):

@@ -45,6 +45,11 @@ PLACES = {
     "_SignalConnector": [f"{PL}.trainer.connectors.signal_connector:_SignalConnector"],
     "*Loop": [f"{PL}.loops:_{name}Loop" for name in ("TrainingEpoch", "Evaluation", "Fit")],
     "Strategy": [f"{PL}.strategies:Strategy"],
+    "DDPStrategy": [f"{PL}.strategies:DDPStrategy", "lightning.fabric.strategies:DDPStrategy"],
+    "_EvaluationLoop": [f"{PL}.loops:_EvaluationLoop"],
+    "_TrainingEpochLoop": [f"{PL}.loops:_TrainingEpochLoop"],
+    "_LoggerConnector": [f"{PL}.trainer.connectors.logger_connector:_LoggerConnector"],
+    "Module": ["torch.nn:Module"],
     "Fabric": ["lightning.fabric:Fabric"],
     "deepspeed": ["deepspeed.launcher.runner", "deepspeed.comm", "deepspeed.utils.groups"],
     "deepspeed.default_pg_timeout": ["deepspeed.constants"],
@@ -69,7 +74,7 @@ PLACES = {
 ELSEWHERE = {"BaseTrainer", "Model", "ultralytics", "TrlParser"}
 """Only the environments of `make test-programs` have these owners."""
 ELSEWHERE |= {"cv2", "File", "SoundFile", "torchaudio", "pyarrow", "ParquetFile", "*Batch*Reader"}
-ELSEWHERE |= {"SentencePieceProcessor"}
+ELSEWHERE |= {"SentencePieceProcessor", "av", "decord"}
 # Torch 2.13 has no such wait yet.
 ABSENT = set() if hasattr(FSDPModule, "finalize_backward") else {"wait_for_gradient_reduction"}
 

@@ -94,7 +94,9 @@ REASONS: dict[str, dict[str, str]] = {
         "safetensors": "safe_open serialize_file",
     },
     "Let native libraries read a copied file by its original path": {
-        "cv2": "imread",
+        "av": "open",
+        "cv2": "imread VideoCapture",
+        "decord": "VideoReader",
         "pyarrow": "memory_map read_table",
         "torchaudio": "load",
         "Tokenizer": "from_file",

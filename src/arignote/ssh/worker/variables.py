@@ -17,6 +17,7 @@ from typing import Any
 from arignote.base import outage
 from arignote.base.env_vars import UNSENT_VARIABLE
 from arignote.base.internals import registry
+from arignote.base.internals.compiler import COMPILER_MODULE
 from arignote.base.internals.imports import after_import
 
 UNSET, ANSWER = "unset-", "answer-"
@@ -63,7 +64,7 @@ def install(folder: str) -> None:
     registry.replace(os.environ, "__class__", type(plain.__name__, (plain,), methods))
     # torch.compile must call this function instead of tracing it, or the graph would break.
     after_import(
-        "torch._dynamo", lambda: sys.modules["torch"].compiler.assume_constant_result(request)
+        COMPILER_MODULE, lambda: sys.modules[COMPILER_MODULE].assume_constant_result(request)
     )
 
 
