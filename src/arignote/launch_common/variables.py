@@ -7,10 +7,13 @@ import os
 import re
 import shlex
 from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING
 
 from arignote.base.errors import UserError
-from arignote.config.settings import Launch
 from arignote.launch_common import cuda_archs
+
+if TYPE_CHECKING:
+    from arignote.config.settings import Launch
 
 _NAMES = (
     *("PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "VIRTUAL_ENV", "CONDA_PREFIX"),

@@ -76,10 +76,10 @@ class Drift:
         this = weakref.proxy(self)
         self._optimizers = OptimizerCheck(
             self._ranks,
-            lambda: {id(parameter): name for name, parameter in this._parameters().items()},
-            lambda: this._passes,
+            lambda: {id(parameter): name for name, parameter in this.parameters().items()},
+            lambda: this.passes,
         )
-        self._passes = 0
+        self.passes = 0
         self._steps_since_pass = 0
         self._next = 1
         self._interval = 1
@@ -106,7 +106,7 @@ class Drift:
         self._recent[reference] = self._recent.get(reference) or reference in self._stepped
         self._stepped.add(reference)
         self._steps_since_pass += 1
-        is_due = self._passes + 1 >= self._next and self._steps_since_pass <= _MOST_STEPS
+        is_due = self.passes + 1 >= self._next and self._steps_since_pass <= _MOST_STEPS
         if is_due and not internals.is_in_backward():
             is_capturing = accelerator.is_capturing(self._wrapper.device)
             self._after_step = None if is_capturing else self._sample()
@@ -117,10 +117,10 @@ class Drift:
         Args:
             is_deciding: whether `auto` may still switch rules, which would make the weights equal.
         """
-        self._passes += 1
+        self.passes += 1
         self._steps_since_pass = 0
         self._stepped.clear()
-        if self._is_over or (self._taken is None and self._passes < self._next):
+        if self._is_over or (self._taken is None and self.passes < self._next):
             return
         # A worker that has run out of batches keeps its weights, and makes no steps.
         if reducer.has_joined(self._wrapper.ddp) or accelerator.is_capturing(self._wrapper.device):
@@ -129,7 +129,7 @@ class Drift:
             return
         if self._taken is not None:
             self._judge(*self._taken)
-        if self._passes >= self._next and not (is_deciding and self._passes > 1):
+        if self.passes >= self._next and not (is_deciding and self.passes > 1):
             self._send()
 
     def after_buckets(self) -> None:
@@ -148,23 +148,23 @@ class Drift:
             optimizers = filter(None, (reference() for reference in self._sampled))
             self._optimizers.after_divergence(self._optimizers.groups_of(optimizers))
             self._warn(names, has_local_steps=False)
-            weights = [one.data for one in self._parameters().values() if can_sample(one)]
+            weights = [one.data for one in self.parameters().values() if can_sample(one)]
             broadcast_differing_(weights, self._ranks[0], self._wrapper.group, self._wrapper.device)
 
-    def _parameters(self) -> dict[str, torch.nn.Parameter]:
+    def parameters(self) -> dict[str, torch.nn.Parameter]:
         # The script may have replaced a parameter, so look them up again.
         ddp = self._wrapper.ddp
         named = () if ddp is None else ddp.module.named_parameters()
         return {name: parameter for name, parameter in named if name in self._names}
 
     def _sample(self) -> tuple[Layout, Tensor]:
-        layout, values = sample_of(self._parameters(), self._each, self._wrapper.device)
+        layout, values = sample_of(self.parameters(), self._each, self._wrapper.device)
         # The all-reduce needs the same size on all workers, whatever the script has replaced.
         padding = len(self._names) * self._each - len(values)
         return layout, torch.nn.functional.pad(values, (0, padding))
 
     def _send(self) -> None:
-        self._next = self._passes + self._interval
+        self._next = self.passes + self._interval
         self._interval = min(2 * self._interval, _RARELY)
         layout, now = self._sample()
         earlier, self._after_step = self._after_step, None
@@ -202,7 +202,7 @@ class Drift:
             self._warn(names, has_local_steps=True)
         elif names:
             self._diverged, self.is_busy = names, True
-            self._next = self._passes + _AFTER_BROADCAST
+            self._next = self.passes + _AFTER_BROADCAST
             self._interval = _AFTER_BROADCAST
 
     def _warn(self, names: list[str], *, has_local_steps: bool) -> None:
