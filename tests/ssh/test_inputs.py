@@ -304,7 +304,8 @@ def test_an_outside_dotenv_file_is_only_needed_for_its_settings(site, homes):
     (site.homes / "shared/work/.env").write_text("HF_TOKEN=hf_madeUp0123456789abcdef\n")
     trains(site, script)
     (site.homes / "shared/work/.env").write_text("LR=0.001\n")
-    assert offered(stopped(site, script + UPDATE)) == ["~/work/.env"]
+    error = stopped(site, script + UPDATE)
+    assert offered(error) == ["~/work/.env"] and "because it looks like a secret" in error
     assert not list((site.homes / "b").rglob(".env"))
     assert "False" not in trains(site, script, "--copy=~/work/.env")
 

@@ -204,6 +204,8 @@ def describe(mismatch: Mismatch) -> str:
     if mismatch.detail:
         return f"{host} has a different version of {shown} ({mismatch.detail})"
     where = "" if mismatch.owner == HERE else f", which exists on {mismatch.owner}"
+    if not where and privacy.why_never_copied(mismatch.path) == privacy.LOOKS_SECRET:
+        where = f", which was not copied because it {privacy.LOOKS_SECRET}"
     return f"{host} is missing {shown}{where}"
 
 
