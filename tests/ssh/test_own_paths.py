@@ -131,3 +131,39 @@ def test_of_too_many_files_those_with_rare_suffixes_are_read(tmp_path, reads, mo
     monkeypatch.setattr("arignote.ssh.files.fingerprint.FILES_PER_GB", 5)
     contents(make(tmp_path / "data", {f"{n}.jpg": "image" for n in range(9)} | {"a.csv": "0"}), 1)
     assert reads == [1]
+
+
+@pytest.fixture
+def many(site, homes):
+    """Make a dataset that takes several rounds to list, and return it for each host."""
+    site.customize("""
+from arignote.ssh.files import fingerprint
+fingerprint.FILES_PER_GB, fingerprint.COUNT_SECONDS = 1, 0
+""")
+    files = {f"{number}/a": "same" for number in range(8)}
+    return [make(site.homes / host / "pets", files) for host in ("shared", "b")]
+
+
+def test_a_dataset_that_is_slow_to_list_is_compared_in_full(site, many):
+    _, err = site.run("", arguments=["~/pets"])
+    assert "comparing ~/pets with the version on me@b (3 files so far)" in err
+    assert "add --no-copy ~/pets." in err
+    for folder in many[1].iterdir():
+        make(folder, {"a": "stale"})
+    assert "me@b has a different version of ~/pets" in site.run("", arguments=["~/pets"], code=2)[1]
+    assert "comparing" not in site.run("", "--no-copy=~/pets", arguments=["~/pets"])[1]
+
+
+def test_the_first_files_show_whether_the_hosts_share_a_dataset(tmp_path, reads, monkeypatch):
+    monkeypatch.setattr("arignote.ssh.files.fingerprint.FILES_PER_GB", 2)
+    files = {f"{number}/a": "" for number in range(8)}
+    paths = [str(make(tmp_path / name, files)) for name in ("here", "there")]
+    ours, shared, copy = (Fingerprint([paths[index]], 1).listed() for index in (0, 0, 1))
+    assert not ours.amount.is_whole and ours.identity == shared.identity != copy.identity
+
+
+def test_the_remote_part_of_an_earlier_result_needs_no_warning_until_it_is_outdated(site, homes):
+    site.run("write(Path.home() / f'results/part{rank}', 'old')")
+    assert "has its own files" not in site.run("", "--copy=~/results")[1]
+    make(site.homes / "shared", {"results/part1": "new"})
+    assert "has its own files" in site.run("", "--copy=~/results")[1]

@@ -38,7 +38,7 @@ class Remedy(NamedTuple):
         if self.environment:
             setting = f"launch.environment={json.dumps([*self.environment])}"
             options.append(f"--set {shlex.quote(setting)}")
-        options += [f"--copy {_quoted(path)}" for path in self.copies]
+        options += [f"--copy {quoted(path)}" for path in self.copies]
         if self.copy_gb:
             options.append(f"--set launch.copy_gb={self.limit_gb}")
         return " ".join(options)
@@ -57,7 +57,7 @@ class Remedy(NamedTuple):
         goal = f"upload {sizes}" if sizes else "use what the local host has on all hosts"
         lines = [f"Add {self} to {goal}."] if self else []
         if paths := dict.fromkeys([*self.copies, *self.no_copies]):
-            options = " ".join(f"--no-copy {_quoted(path)}" for path in paths)
+            options = " ".join(f"--no-copy {quoted(path)}" for path in paths)
             lines.append(f"To let each host use its own version, or none, add {options}.")
         return lines
 
@@ -141,6 +141,7 @@ class Inputs:
         return list({one.what: one for one in (*self.reported, *found)}.values())
 
 
-def _quoted(path: Path) -> str:
+def quoted(path: Path) -> str:
+    """Format a local path as a shell argument, abbreviating the home directory as `~`."""
     short = with_tilde(path)
     return f"~/{shlex.quote(short[2:])}" if short[0] == "~" else shlex.quote(short)

@@ -61,17 +61,27 @@ class Fingerprint:
         self._folders: dict[str, _Folder] = {}
         self._sizes: list[int] = []
         self._records: dict[str, dict[str, Any]] = {}
+        self._unread = _folders_at(paths, skips_excluded=False)
+        self._whole: Listed | None = None
 
     def listed(self) -> Listed:
-        """Scan the paths and summarize their metadata. Call this before the other methods."""
-        deadline = time.monotonic() + COUNT_SECONDS
-        for key, folder in _folders_at(self._paths, skips_excluded=False):
-            if len(self._sizes) > self._most_files and time.monotonic() > deadline:
-                return Listed(Amount(len(self._sizes), sum(self._sizes), is_whole=False), {}, "")
+        """Scan more of the paths, and summarize their metadata.
+
+        Call this until the amount is whole, before the other methods. The first call stops at a
+        number of files instead of a time, so that hosts which share the files get one `identity`.
+        """
+        is_first, deadline = not self._sizes, time.monotonic() + COUNT_SECONDS
+        seen = xxhash.xxh3_64()
+        for key, folder in self._unread:
+            seen.update(folder.packed)
             if sizes := tree.sizes_of_files(folder.packed):
                 self._folders[key] = folder
                 self._sizes += sizes
-        return self._summary()
+            if len(self._sizes) > self._most_files and (is_first or time.monotonic() > deadline):
+                amount = Amount(len(self._sizes), sum(self._sizes), is_whole=False)
+                return Listed(amount, {}, seen.hexdigest() if is_first else "")
+        self._whole = self._whole or self._summary()
+        return self._whole
 
     def without(self, files: Mapping[str, Sequence[str]]) -> Listed:
         """Leave files out of the comparison, and return the new summary.

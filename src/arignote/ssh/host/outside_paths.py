@@ -48,6 +48,9 @@ class OutsidePaths(Outside):
         self._fingerprint = Fingerprint(paths, most_gb)
         return self._fingerprint.listed()
 
+    def listed_further(self) -> Listed:
+        return self._fingerprint.listed()
+
     def names_in(self, keys: list[str]) -> dict[str, list[str]]:
         return {key: list(self._fingerprint.sizes_in(key)) for key in keys}
 

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
+from arignote.base.errors import shorten
+from arignote.ssh.connection import Event
+from arignote.ssh.console import with_tilde
 from arignote.ssh.disk import ignore
 from arignote.ssh.disk.amount import Amount, Listed
 from arignote.ssh.files.fingerprint import Fingerprint
 from arignote.ssh.files.outside_roots import one_root
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.protocol.agent import Outside
+from arignote.ssh.protocol.events import Said
+from arignote.ssh.remedy import quoted
 
 T = TypeVar("T")
 
@@ -22,8 +28,6 @@ class Compared(NamedTuple):
     """The result of comparing a remote host's existing files with the local files."""
 
     ours: Amount
-    is_whole: bool
-    """Whether both hosts finished listing the files in time."""
     is_shared: bool = False
     path: Path | None = None
     """The named path that differs, if any."""
@@ -64,20 +68,29 @@ class OwnPaths:
         """Record that the host uses uploaded copies of these paths, not its existing files."""
         self.hidden |= {path: self.real.pop(path) for path in paths if path in self.real}
 
-    def compare(self, paths: Sequence[Path], most_gb: float) -> Compared:
-        """Compare the local and remote files at these paths by name and size, then by content."""
+    def compare(self, paths: Sequence[Path], most_gb: float, *, may_lack: bool = False) -> Compared:
+        """Compare the local and remote files at these paths by name and size, then by content.
+
+        Args:
+            may_lack: whether to ignore the local files that the host does not have.
+        """
         own, agent = Fingerprint([*map(str, paths)], most_gb), self._agent
-        there = [self.real[path] for path in paths]
-        ours, theirs = self._both(own.listed, partial(agent.listed, there, most_gb))
-        found = Compared(ours.amount, ours.amount.is_whole and theirs.amount.is_whole)
-        if not found.is_whole or ours.identity == theirs.identity:
-            return found._replace(is_shared=found.is_whole)
+        ours, theirs = self._list(own, paths, most_gb)
+        found = Compared(ours.amount)
+        if ours.identity == theirs.identity:
+            return found._replace(is_shared=True)
         folders: dict[str, Path] = {}
-        if ignore.is_active() or self.no_copies:
+        if ignore.is_active() or self.no_copies or may_lack:
             roots = [one_root([path]).root for path in paths]
             parts = {key: key.partition("/") for key in {*ours.sizes, *theirs.sizes}}
             folders = {key: roots[int(index)] / rest for key, (index, _, rest) in parts.items()}
-            ours, theirs = self._without_optional(own, ours, theirs, folders, paths)
+            is_excluded = any(map(ignore.excludes_target, paths))
+
+            def is_optional(file: Path) -> bool:
+                # The user means to keep excluded files off the host, unless a whole path is.
+                return may_lack or (not is_excluded and ignore.excludes_target(file))
+
+            ours, theirs = self._without_optional(own, ours, theirs, folders, is_optional)
         files: tuple[Mapping[str, object], Mapping[str, object]]
         if key := _first_difference(ours.sizes, theirs.sizes):
             # The name of a directory that only the local host has may be private.
@@ -90,11 +103,35 @@ class OwnPaths:
         name, (index, _, folder) = _first_difference(*files), key.partition("/")
         how = "is missing on that host" if name not in files[1] else "has different contents"
         how = "exists only on that host" if name not in files[0] else how
+        path = paths[int(index)]
         return found._replace(
-            path=paths[int(index)],
-            difference=f"{folder}{name} {how}",
+            path=path,
+            difference="its contents differ" if path.is_file() else f"{folder}{name} {how}",
             is_excluded=key in folders and ignore.excludes_target(folders[key] / name),
         )
+
+    def _list(
+        self, own: Fingerprint, paths: Sequence[Path], most_gb: float
+    ) -> tuple[Listed, Listed]:
+        """List all files on both hosts, unless the first ones show that the hosts share them."""
+        there = [self.real[path] for path in paths]
+        ours, theirs = self._both(own.listed, partial(self._agent.listed, there, most_gb))
+        is_shared = len(paths) == 1 and ours.identity == theirs.identity
+        for turn in itertools.count():
+            if is_shared or (ours.amount.is_whole and theirs.amount.is_whole):
+                break
+            if turn.bit_count() <= 1:  # A log keeps every message, so double the interval.
+                files = max(ours.amount.files, theirs.amount.files)
+                option = f"--no-copy {quoted(paths[0]) if len(paths) == 1 else 'PATH'}"
+                line = (
+                    f"comparing {shorten(list(map(with_tilde, paths)))} with the version on "
+                    f"{self.name} ({files:,} files so far). To skip the comparison and let each "
+                    f"host use its own version, add {option}."
+                )
+                self.hosts.events.put(Event("", Said(line)))
+                self.hosts.poll()
+            ours, theirs = self._both(own.listed, self._agent.listed_further)
+        return ours, theirs
 
     def _without_optional(
         self,
@@ -102,12 +139,12 @@ class OwnPaths:
         ours: Listed,
         theirs: Listed,
         folders: Mapping[str, Path],
-        paths: Sequence[Path],
+        is_optional: Callable[[Path], bool],
     ) -> tuple[Listed, Listed]:
-        """Leave out the `--no-copy` files, and the excluded files that the host does not have.
+        """Leave out the `--no-copy` files, and the optional files that the host does not have.
 
-        The user means to keep the latter off the host, unless a whole path is excluded. The host
-        receives only names that it has sent, and neither the patterns nor any local name.
+        The host receives only names that it has sent, and neither the patterns of
+        `.arignoteignore` nor any local name.
 
         Args:
             folders: the local directory for each key of either host's fingerprint.
@@ -121,12 +158,11 @@ class OwnPaths:
         skipped = {key: list(self._kept(folders[key], some)) for key, some in names.items()}
         if skipped := {key: some for key, some in skipped.items() if some}:
             theirs, _ = self.hosts.beside(partial(self._agent.without, skipped))
-        is_whole = any(map(ignore.excludes_target, paths))
         omitted = {}
         for key in (key for key in ours.sizes if key in names or key not in theirs.sizes):
             local = own.sizes_in(key)
-            lacking = () if is_whole else local.keys() - set(names.get(key, ()))
-            hidden = (name for name in lacking if ignore.excludes_target(folders[key] / name))
+            lacking = local.keys() - set(names.get(key, ()))
+            hidden = (name for name in lacking if is_optional(folders[key] / name))
             omitted[key] = [*hidden, *self._kept(folders[key], local)]
         return own.without(omitted), theirs
 
