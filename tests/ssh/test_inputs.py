@@ -113,6 +113,51 @@ def test_a_correct_run_is_not_stopped(site, homes, script):
     trains(site, script)
 
 
+SILENT_DOWNLOAD = """
+import threading
+def fetch():
+    if not path.exists() and not path.exists():
+        started.set(), time.sleep(3), write(path, "shared")
+    started.set()
+started = threading.Event()
+(thread := threading.Thread(target=fetch)).start(), started.wait()
+while thread.is_alive():
+    step()
+"""
+
+
+@pytest.mark.parametrize("path", ["home / 'weights/net'", "Path('weights/net')"])
+def test_a_background_download_needs_no_partial_file(site, homes, path):
+    homes("shared", "weights/net", "project/weights/net")
+    site.project = site.homes / "shared/project"
+    (site.project / ".arignoteignore").write_text("weights/")
+    trains(site, f"path = {path}\n{SILENT_DOWNLOAD}")
+
+
+@pytest.mark.parametrize(
+    "rest", ["", "[path.exists() for _ in range(20)], time.sleep(3600)"], ids=["ends", "goes on"]
+)
+def test_a_background_thread_that_does_without_a_file_stops_the_run(site, homes, rest):
+    homes("shared", "pets/a")
+    script = f"""
+import threading
+def load(path=home / "pets/a"):
+    path.exists(), {rest}
+threading.Thread(target=load, daemon=True).start()
+while True:
+    step()
+"""
+    assert "me@b is missing ~/pets/a" in stopped(site, script)
+
+
+def test_a_later_miss_of_an_excluded_file_stops_the_run_unless_the_worker_creates_it(site):
+    (site.project / "eval.csv").write_text("rows")
+    (site.project / ".arignoteignore").write_text("eval.csv")
+    error = stopped(site, "step(), os.path.exists('eval.csv')\nwhile True:\n    step()")
+    assert "a worker on me@b needs eval.csv, which is excluded" in error
+    trains(site, "step()\nos.path.exists('eval.csv') or (time.sleep(2), write('eval.csv', 'rows'))")
+
+
 def test_a_rank_that_never_steps_does_not_block_the_others(site):
     script = "rank or step()\nbarrier()\nprint('done', rank)"
     assert site.run(STEP + script)[0].count("done") == 2

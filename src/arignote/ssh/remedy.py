@@ -78,6 +78,8 @@ class Difference(NamedTuple):
     """Complete sentences with any advice other than the options in `remedy`."""
     is_confirmed: bool = True
     """False if only a remote host's report supports `remedy`. The prompt then leaves it out."""
+    awaited: Path | None = None
+    """The missing file, if the difference only counts once the workers have gone on without it."""
 
 
 class Moment(Enum):

@@ -168,10 +168,10 @@ assert Path(sys.argv[4]).read_text() == "2" and os.path.exists("of b")
 def test_the_siblings_of_a_link_are_not_those_of_its_target(site, disk):
     make(disk, {"real/a": "", "real_state": "PRIVATE"})
     (disk / "run").symlink_to("real")
-    # The remote worker gets the target's name, so it looks for a file that the local host has.
-    err = run(site, disk, "assert not os.path.exists(f'{out}_state')", code=2)
-    assert "real_state" in err and "AssertionError" not in err
-    run(site, disk, "assert not os.path.exists(f'{out}_state')", f"--no-copy={disk}/real_state")
+    run(site, disk, "assert not os.path.exists(f'{out}_state')")
+    # With the resolved path, a local worker finds the file too.
+    script = "os.path.exists(f'{os.path.realpath(out)}_state')"
+    assert "real_state" in run(site, disk, script, code=2)
     assert b"PRIVATE" not in site.traces_on()
 
 

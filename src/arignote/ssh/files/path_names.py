@@ -20,10 +20,14 @@ class PathNames:
         folder: the working directory on the remote host.
         home: the home directory on the remote host.
         copies: maps each copied directory on the remote host to its local original.
+
+    Attributes:
+        links: for each argument that is a symlink, maps the copy of its target to the symlink.
     """
 
     def __init__(self, root: Path, folder: str, home: str, copies: Mapping[str, str]) -> None:
         self.folder = Path(folder)
+        self.links: dict[str, Path] = {}
         self._copies = [(Path(there), Path(here)) for there, here in copies.items()]
         above = list(zip(self.folder.parents, root.parents, strict=False))[:_MOST_LEVELS]
         self._anchors = [(self.folder, root), *above] if self.folder != root else []
@@ -37,6 +41,16 @@ class PathNames:
             if Path(path).is_relative_to(there):
                 return here / Path(path).relative_to(there)
         return Path(path)
+
+    def beside_links(self, path: str) -> list[Path]:
+        """Return what a remote path means locally if the script has added a suffix to a symlink.
+
+        If the argument `run` links to `real`, a remote worker looks for `real_state` where a local
+        worker looks for `run_state`.
+        """
+        longer = (copy for copy in self.links if path.startswith(copy) and path != copy)
+        suffixes = ((self.links[copy], path[len(copy) :]) for copy in longer)
+        return [Path(f"{link}{suffix}") for link, suffix in suffixes if suffix[0] != "/"]
 
     def there(self, path: Path) -> list[str]:
         """Return all locations at which the remote host may have the local `path`."""

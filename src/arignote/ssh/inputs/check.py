@@ -135,7 +135,7 @@ class InputCheck:
                     is_over=True, stuck=stuck, may_download=moment is not Moment.END
                 )
                 self._differences = self._check(moment, verdict.mismatches) or self._differences
-                self.is_in_doubt = verdict.is_suspicious
+                self.is_in_doubt = bool(verdict.suspects)
         self._end_backups(keeps=self.is_in_doubt or bool(self._differences))
         return self._differences
 
@@ -216,7 +216,7 @@ class InputCheck:
         verdict = self._comparison.judge(
             is_settled=is_settled, is_over=is_stuck, stuck=[HERE, *self._names] if is_stuck else ()
         )
-        self._set_doubt(verdict.is_suspicious or inputs.is_due.is_set())
+        self._set_doubt(bool(verdict.suspects) or inputs.is_due.is_set())
         is_overdue = now > self._doubted_since + _PATIENCE_SECONDS
         may_release = is_gathered and not verdict.is_imminent
         is_asked = inputs.is_due.is_set() and (self._has_released or is_overdue)
@@ -226,9 +226,13 @@ class InputCheck:
             return  # The attempt is ending, and `finish` explains the failure.
         if may_release or is_asked or is_stuck or is_final:
             moment = Moment.FIRST_STEP if self._waiting else Moment.LATER
-            self._differences += self._check(moment, verdict.mismatches if is_final else [])
+            found = self._check(moment, verdict.mismatches if is_final else [])
+            if is_stuck or any(map(self._is_final, found)):
+                self._differences += found
+            elif found:
+                inputs.request_check()  # An open request also keeps the backups.
         if may_release and not (self._differences or self._is_over.is_set()):
-            self._set_doubt(verdict.is_suspicious or inputs.is_due.is_set())
+            self._set_doubt(bool(verdict.suspects) or inputs.is_due.is_set())
             self._release()
         elif is_overdue and not self._differences:
             self._mention(verdict)
@@ -236,13 +240,17 @@ class InputCheck:
     def _check(self, moment: Moment, mismatches: list[Mismatch]) -> list[Difference]:
         return [*self._hosts.inputs.check(moment), *self.remedies.for_mismatches(mismatches)]
 
+    def _is_final(self, one: Difference) -> bool:
+        waiting = [rank for rank, _ in self._waiting]
+        return not one.awaited or self._comparison.has_gone_on(one.host, one.awaited, waiting)
+
     def _mention(self, verdict: Verdict) -> None:
         """Name a lasting difference once, since it may explain why the workers seem to hang."""
-        if verdict.mismatches and not self._has_said:
+        if verdict.suspects and not self._has_said:
             self._has_said = True
             self._say(
-                f"{describe(verdict.mismatches[0])}. Unless your script downloads or creates it, "
-                "the run will stop before its next optimizer step."
+                f"{describe(verdict.suspects[0])}. Unless your script downloads or creates it, "
+                "the run will stop with an error."
             )
 
     def _release(self) -> None:

@@ -26,15 +26,17 @@ from arignote.ssh.inputs.history import HERE, History
 from arignote.ssh.protocol.agent import Outside
 from arignote.ssh.sync.withheld_uses import settings_in
 from arignote.ssh.worker import secret_names
-from arignote.ssh.worker.outside_uses import BURST, LISTS, MISSES, READS, SEEKS, WRITES
+from arignote.ssh.worker.outside_uses import AWAITS, BURST, LISTS, MISSES, READS, SEEKS, WRITES
 from arignote.ssh.worker.reports import Used
 
 _GRACE_SECONDS = 2.0
 """The time allowed for a network file system to show a file, or for another host to read it."""
 _BACKGROUND_SECONDS = 15.0
-"""The time allowed for a data loader or a thread to start writing a file that it has missed."""
+"""The time allowed for a file to appear once a data loader or a thread has gone on without it."""
 _POLLS = 10
 """A worker that misses a path this many times without taking a step is waiting for it."""
+_LOOKUPS = 10
+"""A thread that has looked up this many paths since a miss is not downloading the missed file."""
 _MOST_PENDING, _MOST_BELOW = 5000, 200
 _SKIPS = "skips"
 """Stands for any files in a directory that a worker may have passed over without a report."""
@@ -70,7 +72,8 @@ class Verdict(NamedTuple):
     is_final: bool
     is_imminent: bool
     """Whether the verdict becomes final within seconds, unless a file appears."""
-    is_suspicious: bool
+    suspects: list[Mismatch]
+    """All differences, including the files that are being downloaded."""
 
 
 class Comparison:
@@ -104,11 +107,25 @@ class Comparison:
         self._misses_in: Counter[Use] = Counter()
         self._present: set[tuple[str, Path]] = set()
         """The files in listed directories that a host is known to have."""
+        self._lookups: Counter[tuple[str, int]] = Counter()
+        """The number of lookups that each host's background threads have reported."""
+        self._threads: dict[tuple[str, str], tuple[int, int]] = {}
+        """For each host and path, the thread that first missed it, and its `_lookups` then."""
+        self._awaited: dict[tuple[str, Path], float] = {}
 
     def hear(self, host: str, used: Used) -> None:
         """Record a worker's report."""
+        if used.thread and used.how in (AWAITS, MISSES, READS):
+            self._lookups[host, used.thread] += 1
+            if used.how != READS:
+                since = used.thread, self._lookups[host, used.thread]
+                self._threads.setdefault((host, used.path), since)
+            if len(self._threads) > _MOST_PENDING:
+                del self._threads[next(iter(self._threads))]
+        if used.how == AWAITS:
+            return
         use = Use(host, used.how, used.module if used.how == SEEKS else used.path, used.rank)
-        use = use._replace(is_background=used.is_background and used.how == MISSES)
+        use = use._replace(is_background=bool(used.thread) and used.how == MISSES)
         if used.how != SEEKS:
             self.history.add(host, used, self._here(use))
         # The local host's many harmless misses must leave room for the remote hosts' reports.
@@ -156,17 +173,34 @@ class Comparison:
             if (is_past and use.rank in self._stepped) or not self._may_matter_later(use):
                 del self._pending[use], self._repeats[use]
         found = {use: some for use, some in found.items() if some}
-        is_suspicious = bool(found)
+        suspects = [one for some in found.values() for one in some]
         due = {use for use in found if is_over or use in polling or self._has_stepped(use)}
         if due and may_download:
             busy = self._downloading([use for use in found if use.host not in stuck])
             found = {use: found[use] for use in found.keys() - busy}
+            self._pending |= {use: now for use in busy if use.is_background}
         due &= found.keys()
         final = [use for use in due if is_over or now > self._pending[use] + _grace_for(use)]
         # The hosts were asked one after the other, and a shared disk may have changed in between.
         is_final = any(self._compare(final, desperate).values())
         mismatches = dict.fromkeys(one for use in self._pending for one in found.get(use, ()))
-        return Verdict(list(mismatches), is_final, bool(due), is_suspicious)
+        return Verdict(list(mismatches), is_final, bool(due), suspects)
+
+    def has_gone_on(self, host: str, path: Path, waiting: Collection[int]) -> bool:
+        """Return whether a host's workers train without a file that a synced directory lacks.
+
+        Args:
+            waiting: the ranks that are waiting before their first update.
+        """
+        since = self._awaited.setdefault((host, path), now := self._clock())
+        ranks = self._stepped.keys() & self._ranks[host]
+        # A step that preceded the miss may have been reported after it.
+        if not ranks or any(self._stepped[r] < since + _GRACE_SECONDS for r in ranks - {*waiting}):
+            return False
+        uses = [Use(host, MISSES, there, 0) for there in self._names[host].there(path)]
+        if busy := self._downloading(uses):
+            self._awaited[host, path] = now
+        return not busy
 
     def lacking(self, host: str, paths: Mapping[Path, list[str]]) -> list[Mismatch]:
         """Return the local `paths` for which `host` has no files at any of the given locations."""
@@ -182,7 +216,9 @@ class Comparison:
         self._pending.setdefault(use, self._clock())
 
     def _here(self, use: Use) -> Path:
-        return self._names[use.host].here(use.path)
+        names = self._names[use.host]
+        meant = (p for p in names.beside_links(use.path) if self.history.times(HERE, MISSES, p))
+        return next(meant, None) or names.here(use.path)
 
     def _has_stepped(self, use: Use) -> bool:
         return self._stepped.get(use.rank, -1.0) >= self._pending[use]
@@ -343,7 +379,11 @@ class Comparison:
                 yield Mismatch(host, file, module=name)
 
     def _downloading(self, uses: Collection[Use]) -> set[Use]:
-        """Return the misses next to which their host is writing a partial file."""
+        """Return the misses whose files may be on their way.
+
+        That is so if their host is writing a partial file next to them, or if a background thread
+        has missed them and has neither ended nor gone on to other files.
+        """
         busy = set()
         for host in self._names:
             files = {use: Path(use.path) for use in uses if use.host == host and use.how == MISSES}
@@ -355,7 +395,15 @@ class Comparison:
                 new = (name for name in names if names[name] == NEW and not name.endswith(".lock"))
                 if any(is_temporary(name) or f"{file.name}." in name for name in new):
                     busy.add(use)
+            threads = {use: thread for use in files if (thread := self._thread_at(use))}
+            alive = self._examine(host, [([f"/proc/{one}"], False) for one in threads.values()])
+            busy.update(use for use, is_alive in zip(threads, alive, strict=True) if is_alive)
         return busy
+
+    def _thread_at(self, use: Use) -> int:
+        """Return the background thread that has done little since it missed a path, or else 0."""
+        thread, lookups = self._threads.get((use.host, use.path), (0, 0))
+        return thread if self._lookups[use.host, thread] < lookups + _LOOKUPS else 0
 
     def _examine(self, host: str, asked: Sequence[tuple[list[str], bool]]) -> list[Presence | None]:
         if host == HERE or not asked:

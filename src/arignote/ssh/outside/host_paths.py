@@ -34,7 +34,13 @@ class HostPaths:
 
     def names(self) -> dict[str, PathNames]:
         """Return the mapping between local and remote paths for each remote host."""
-        return {name: self._names_on(name) for name in self._hosts.remote}
+        found = {name: self._names_on(name) for name in self._hosts.remote}
+        for one in self._named.spellings():
+            if not one.is_stem and os.path.islink(link := os.path.expanduser(one.text)):  # noqa: PTH111, PTH114
+                for name, names in found.items():
+                    if copy := self._outside.in_copy(name, one.path):
+                        names.links[copy] = Path(link)
+        return found
 
     def words_for(self, name: str) -> Sequence[str]:
         """Return the script and its arguments, with paths rewritten for the given host."""

@@ -147,18 +147,16 @@ class WithheldUses:
             if any((disk, one) in self._unseen for one in _ways_to(path, why))
         }
 
-    def _check(self, moment: Moment) -> Iterator[Difference]:
+    def _check(self, _: Moment) -> Iterator[Difference]:
         with self._lock:
             wanted = dict(self._wanted)
         for (disk, path), why in wanted.items():
             with suppress(OSError):
                 if self._disks[disk].look(path, reads=False):
                     continue  # The worker has created or downloaded its own file.
-            if why == ignore.EXCLUDED and moment is Moment.LATER:
-                # The host may still be downloading its own copy. An open request keeps the backups.
-                self._inputs.request_check()
-            else:
-                yield difference_for(self._names[disk], self._root / path, why)
+            difference = difference_for(self._names[disk], file := self._root / path, why)
+            # The host may still be downloading its own copy of an excluded file.
+            yield difference._replace(awaited=file if why == ignore.EXCLUDED else None)
 
 
 def _ways_to(path: str, why: str) -> Iterator[str]:

@@ -21,8 +21,8 @@ class Used(NamedTuple):
     how: str
     path: str
     rank: int = 0
-    is_background: bool = False
-    """Whether the access came from a thread or process that runs alongside the training loop."""
+    thread: int = 0
+    """The system's ID of the thread, if it runs alongside the training loop, or else 0."""
     is_old: bool = False
     """Whether the path existed, and had not changed since the workers started."""
     module: str = ""
