@@ -1,5 +1,7 @@
 """Results that workers write outside the synced directories reach the local host."""
 
+import shutil
+
 import pytest
 
 from arignote.ssh.results.ledger import LOCAL, Ledger
@@ -133,11 +135,59 @@ if rank:
         file.write("row")
 barrier(), meet("done"), sys.exit({code})
 """
-    site.run(OUT + script, code=code)
+    _, err = site.run(OUT + script, code=code)
+    assert "wrote ~/results/table, and Arignote cannot safely merge" in err
+    assert "not synced" not in err
     files = {"part0": "new", "part1": "new", "table": "shared", "vocabulary": "rebuilt"}
     assert site.files(local / "results") == files
     backups = dict.fromkeys(["vocabulary", "part1"][: 1 + code], "shared")
     assert aside(site) == {"table": "row", **backups}
+
+
+APPENDS = """
+for step in "ab":
+    out.mkdir(exist_ok=True)
+    with open(out / f"rows{rank}.csv", "a") as file:
+        file.write(sys.argv[1] + step)
+    barrier()
+    assert rank or (out / "rows0.csv").read_text() == (out / "rows1.csv").read_text()
+    barrier()
+"""
+
+
+def test_a_rerun_appends_to_the_file_of_each_rank(site, local):
+    def rows(version):
+        for mark in site.homes.glob("barrier*"):
+            mark.unlink()
+        site.run(OUT + APPENDS, arguments=[version])
+        assert not aside(site)
+        return site.files(local / "results")["rows1.csv"]
+
+    assert rows("1") == "1a1b"
+    (local / "results/rows1.csv").chmod(0o600)
+    assert rows("2") == "1a1b2a2b"
+    (site.homes / "b/results/rows1.csv").unlink()
+    assert rows("2") == "1a1b2a2b2a2b"
+    assert (local / "results/rows1.csv").stat().st_mode & 0o777 == 0o600
+    shutil.rmtree(local / "results")
+    assert rows("3") == "3a3b"
+
+
+def test_appended_text_is_not_merged_after_a_miss_and_old_text_is_not_sent(site, local, homes):
+    homes("shared", *(f"results/{name}{rank}" for name in ("rows", "table") for rank in range(3)))
+    script = """
+out.mkdir(exist_ok=True)
+for name in ("rows", "table"):
+    header = "header " * (name == "table" and not (out / f"table{rank}").exists())
+    with open(out / f"{name}{rank}", "a") as file:
+        file.write(header + " new")
+barrier()
+assert not rank or f"rows{3 - rank}" not in __import__("posix").listdir(out)
+"""
+    site.run(OUT + script, hosts="localhost,me@b,me@c")
+    files = site.files(local / "results")
+    assert (files["rows1"], files["table1"]) == ("shared new", "shared")
+    assert aside(site)["table1"] == "header  new"
 
 
 def test_renames_and_deletions_apply_to_both_hosts(site, local):

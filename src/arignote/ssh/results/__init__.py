@@ -7,7 +7,8 @@ choose where we write on the local host.
 At each barrier, and when a worker looks for a file there, `exchange.py` copies the remote workers'
 files in a shared directory to the local host. The remote hosts get placeholders for the other
 hosts' files, and download them on demand. A file that predates the run, or that several hosts wrote
-under one name, is never transferred.
+under one name, is never transferred. If a remote worker appends text to its rank's file, only that
+text is added to the local file.
 
 At the end, `strays.py` fetches all other results into `.arignote/aside`.
 """

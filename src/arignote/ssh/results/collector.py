@@ -92,7 +92,7 @@ class Collector:
         outputs, agent = self.exchange.ledger.outputs[host], self.exchange.agent(host)
         fetched = self.exchange.fetched.items()
         own = (one for path, one in fetched if any(map(path.is_relative_to, outputs)))
-        if files := {one.there: one.theirs for one in own if one.host == host}:
+        if files := {one.there: one.theirs for one in own if one.host == host and one.is_whole}:
             self.exchange.withdraw(host)
             agent.remove(files, list(outputs.values()))
 

@@ -40,6 +40,8 @@ class Fetched(NamedTuple):
     there: str
     theirs: Entry
     ours: Entry | None
+    is_whole: bool
+    """False if the remote file begins with older text, which we have not fetched."""
 
 
 class Offered(NamedTuple):
@@ -78,6 +80,10 @@ class Exchange:
         self._typed: dict[str, dict[Path, Path]] = defaultdict(dict)
         """For each host, the script's names for the directories that symlinks lead to."""
         self._identical: set[tuple[Path, Entry]] = set()
+        self._heads: dict[Path, int] = {}
+        """The size of each local file before we added the text of the current remote workers."""
+        self._extended: set[Path] = set()
+        """The fetched files that begin with text that is older than the run, and stays local."""
         self._is_separate: dict[tuple[str, Path], bool] = {}
         self._lock, self._aside_lock = threading.RLock(), threading.Lock()
 
@@ -86,6 +92,7 @@ class Exchange:
         with self._lock:
             self.names, self.begun_ns = names, self.begun_ns or file_time_ns()
             self.ledger.forget_remote_files()
+            self._heads.clear()
             # A host that has reconnected has lost its placeholders, so create them all again.
             for host in list(self._offered):
                 with suppress(OSError):
@@ -109,7 +116,8 @@ class Exchange:
     def is_shared(self, path: Path) -> bool:
         """Return whether a file that the run wrote is available to the hosts that need it."""
         offers = [offered[path] for offered in list(self._offered.values()) if path in offered]
-        return bool(offers or path in self.fetched) and all(offer.is_placed for offer in offers)
+        is_fetched = path in self.fetched and path not in self._extended
+        return bool(offers or is_fetched) and all(offer.is_placed for offer in offers)
 
     def settle(self, *, insists: bool = False, offers: bool = True) -> None:
         """Exchange all files, if a host has announced new writes or if `insists` is true.
@@ -248,6 +256,7 @@ class Exchange:
         ]
         # The host may only have downloaded a file that we already had.
         first = {path: (one.there, entry) for path, one, entry in ready if path not in self.fetched}
+        first = {path: one for path, one in first.items() if files[path].offset < 0}
         old = transfer.identical(self.agent(host), first)
         self._identical.update((path, first[path][1]) for path in old)
         ready = [one for one in ready if one[0] not in old]
@@ -269,25 +278,44 @@ class Exchange:
             return False
         if ours is None:
             return not self.was_deleted(path)
+        is_whole, is_tail = (
+            written.action in (Action.REPLACES, Action.MOVES),
+            _is_tail(written, theirs),
+        )
         if known and identity(known.ours) == identity(ours):
-            return True
+            return is_whole or is_tail or not (path in self._extended or self._heads.get(path))
         # Only a complete file replaces one that predates the run. A newer file has another writer.
         if (path, theirs) in self._identical:
             return False
         is_old = ours.ctime_ns < self.begun_ns and not (is_same(ours, theirs) or ours.type)
-        return is_old and written.action in (Action.REPLACES, Action.MOVES)
+        # Any file other than one per rank may be an input that the remote worker builds for itself.
+        return is_old and (is_whole or (is_tail and bool(self.ledger.with_local_peers([path]))))
 
     def _place(self, host: str, path: Path, written: Written, theirs: Entry) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
-        agent = self.agent(host)
-        with transfer.downloaded(agent, written.there, theirs, path.parent) as file:
+        ours, is_tail = entry_at(path.parent, path.name), _is_tail(written, theirs)
+        size = self._heads.get(path, ours.size) if ours and is_tail else 0
+        with transfer.downloaded(
+            self.agent(host),
+            written.there,
+            theirs._replace(mode=ours.mode) if ours and size else theirs,
+            path.parent,
+            offset=written.offset if is_tail else 0,
+            head=(path, size) if size else None,
+        ) as file:
             if not self._is_needed(path, written, theirs):
                 return
-            if path not in self.fetched and os.path.lexists(path):
+            if path not in self.fetched and size:
+                self._extended.add(path)
+            elif path not in self.fetched and os.path.lexists(path):
                 hard_link_or_copy(path, old := file.with_suffix(".old"))
                 self.replaced[path] = self.keep(old, "localhost", path)
             file.replace(path)
-        self.fetched[path] = Fetched(host, written.there, theirs, entry_at(path.parent, path.name))
+        self._heads[path] = size
+        if not size:
+            self._extended.discard(path)
+        ours, is_whole = entry_at(path.parent, path.name), written.offset <= 0
+        self.fetched[path] = Fetched(host, written.there, theirs, ours, is_whole)
 
     def _apply_deletions(self, host: str, tops: dict[Path, str], wanted: Wanted) -> None:
         """Delete the other copy of each fetched file that one of the two hosts has deleted."""
@@ -343,7 +371,7 @@ class Exchange:
         """Inspect a local file, or return None unless another host has written all of it."""
         writers, state = self.ledger.files.get(path, {}), state_of(path, self.begun_ns)
         action = writers[LOCAL].action if LOCAL in writers else Action.REPLACES
-        if state is None or host in writers or action is Action.EDITS:
+        if state is None or host in writers or action is Action.EDITS or path in self._extended:
             return None
         if LOCAL not in writers:
             known = self.fetched.get(path)
@@ -386,6 +414,11 @@ class _Requests(ResultRequests):
 
     def make_result_folder(self, path: str) -> bool:
         return self._exchange.make_folder(self._host, path)
+
+
+def _is_tail(written: Written, theirs: Entry) -> bool:
+    """Return whether a host's workers have only added text to the end of a file."""
+    return 0 <= written.offset <= theirs.size
 
 
 def _is_ready(state: State) -> bool:

@@ -26,6 +26,8 @@ class Written(NamedTuple):
 
     there: str
     action: Action
+    offset: int = -1
+    """If the workers have only appended text, the position at which it starts, or else -1."""
 
 
 class Ledger:
@@ -63,11 +65,15 @@ class Ledger:
             self.removed.add((host, old := here(write.source)))
             # Native code may have written the file, but it may also be one of the user's old files.
             written = self.files.get(old, {}).pop(host, Written("", Action.MOVES))
-            self.files[path][host] = written._replace(there=write.path)
+            self.files[path][host] = Written(write.path, written.action)
         elif write.action is Action.MOVES_FOLDER:
             self._move_folder(host, here(write.source), path, write.path)
         elif write.action is Action.REPLACES or host not in self.files[path]:
-            self.files[path][host] = Written(write.path, write.action)
+            self.files[path][host] = Written(write.path, write.action, write.offset)
+        else:
+            # The offset falls after a deletion, and after any other kind of write.
+            first = self.files[path][host]
+            self.files[path][host] = first._replace(offset=min(first.offset, write.offset))
 
     def forget_remote_files(self) -> None:
         """Forget the files that remote workers wrote, since a restarted host may have lost them."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -27,7 +26,7 @@ from arignote.ssh.disk.listing import (
 )
 from arignote.ssh.files import offers, shards
 from arignote.ssh.hosts import Hosts
-from arignote.ssh.remedy import Remedy
+from arignote.ssh.remedy import Remedy, quoted
 from arignote.ssh.results import ledger, transfer
 from arignote.ssh.results.exchange import Exchange
 from arignote.ssh.results.ledger import LOCAL
@@ -55,8 +54,13 @@ class Strays:
         title = f"fetching {quantity(len(found), 'file')} from {self._host}"
         with self._console.progress(title, sum(e.size for _, e in found.values())) as count:
             problems, _ = self._hosts.beside(lambda: self._download_all(found, count))
-        if arrived := sorted(found.keys() - problems.keys()):
-            self._tell(arrived)
+        arrived, tops = found.keys() - problems.keys(), self._exchange.tops(self._host)
+        unmerged = {path for path in arrived if os.path.lexists(path) and ledger.top_of(path, tops)}
+        if unmerged:
+            why = ", and Arignote cannot safely merge its version with your local version"
+            self._tell(sorted(unmerged), why)
+        if others := arrived - unmerged:
+            self._tell(sorted(others), " to a path that is not synced with the local host")
         if problems:
             self._console.say(
                 f"could not copy {shorten([found[path][0] for path in sorted(problems)])} from "
@@ -87,7 +91,7 @@ class Strays:
             self._console.say(
                 f"the run wrote {size_text(sizes[folder])} to {self._host}:{there}, which exceeds "
                 "launch.copy_gb and was not copied back. Copy it manually if it is a result. "
-                f"Otherwise, add --no-copy {shlex.quote(str(folder))} to leave it on that host."
+                f"Otherwise, add --no-copy {quoted(folder)} to leave it on that host."
             )
         return left
 
@@ -163,13 +167,12 @@ class Strays:
             remove_empty_folders(folder)
         return problems
 
-    def _tell(self, paths: list[Path]) -> None:
+    def _tell(self, paths: list[Path], why: str) -> None:
         folder, advice = Path(os.path.commonpath([path.parent for path in paths])), ""
         is_inside = folder.is_relative_to(Path.cwd())
         if not (is_inside or privacy.why_never_copied(folder)) and offers.may_advise(folder):
             advice = f" Add {Remedy([folder])} to get such files in that directory."
         self._console.say(
-            f"{self._host} wrote {shorten(list(map(with_tilde, paths)))} to a path that is not "
-            "synced with the local host, so the output was saved in "
-            f"{os.path.relpath(self._exchange.aside.folder)} instead.{advice}"
+            f"{self._host} wrote {shorten(list(map(with_tilde, paths)))}{why}, so the output was "
+            f"saved in {os.path.relpath(self._exchange.aside.folder)} instead.{advice}"
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import tempfile
 import uuid
 from collections.abc import Callable, Iterator, Mapping
@@ -25,20 +26,30 @@ def downloaded(
     entry: Entry,
     folder: Path,
     count: Callable[[int], None] = lambda _: None,
+    *,
+    offset: int = 0,
+    head: tuple[Path, int] | None = None,
 ) -> Iterator[Path]:
     """Download a remote file to a temporary path in `folder`, from which the caller moves it.
 
     Args:
         count: called with the size of each chunk.
+        offset: the number of bytes to skip in the remote file.
+        head: a local file, and the number of its bytes to put in front of the remote bytes.
     """
     path = folder / f"{OURS}-{uuid.uuid4().hex}"
     try:
         with path.open("xb") as file:
-            while (offset := file.tell()) < entry.size:
+            path.chmod(entry.mode & 0o777)
+            if head:
+                with head[0].open("rb") as old:
+                    shutil.copyfileobj(old, file)
+                file.seek(file.truncate(head[1]))
+            while offset < entry.size:
                 if not (data := agent.read(there, offset)[: entry.size - offset]):
                     raise OSError(errno.EIO, "the file was truncated during the transfer")
-                count(file.write(data))
-        path.chmod(entry.mode & 0o777)
+                offset += file.write(data)
+                count(len(data))
         os.utime(path, ns=(entry.mtime_ns, entry.mtime_ns))
         yield path
     finally:

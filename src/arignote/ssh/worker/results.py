@@ -7,6 +7,7 @@ import os
 import posix
 import re
 import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from enum import IntEnum
@@ -25,6 +26,7 @@ _GENERAL = ("/", "/tmp", "/var/tmp", "/dev/shm")
 """Like a home directory, these directories are never shared between hosts."""
 _BURST, _BURST_SECONDS, _SHARE = 32, 5.0, 0.01
 """After a burst of lookups, further lookups may take only this share of the time."""
+_MOST_ABSENT = 256
 
 
 class Action(IntEnum):
@@ -50,6 +52,8 @@ class Write(NamedTuple):
     path: str
     rank: int
     source: str = ""
+    offset: int = -1
+    """The file's size before the worker appends text that can follow any older text, or else -1."""
 
 
 class ResultWrites:
@@ -65,6 +69,7 @@ class ResultWrites:
         self._folders: set[str] = set()
         """The directories that this host's workers have written in, as far as we have read."""
         self._names: set[str] = set()
+        self._absent: deque[str] = deque(maxlen=_MOST_ABSENT)
         self._offset = self._announced = self._lookups = 0
         self._lookup_seconds = self._next_lookup_at = 0.0
 
@@ -82,8 +87,17 @@ class ResultWrites:
                     _copy(target, whole)
         self.note_name(path, whole)
         self.make_folder(folder)
-        keeping = Action.EDITS if posix.access(whole, os.F_OK) else Action.APPENDS_TO_NEW
-        self.record(Action.REPLACES if "w" in mode or "x" in mode else keeping, whole)
+        try:
+            keeping, offset = Action.EDITS, posix.stat(whole).st_size
+        except OSError:
+            keeping, offset = Action.APPENDS_TO_NEW, -1 if whole in self._absent else 0
+        action = Action.REPLACES if "w" in mode or "x" in mode else keeping
+        # Appended binary data is often a resumed download.
+        self.record(action, whole, offset=offset if "a" in mode and "b" not in mode else -1)
+
+    def note_absence(self, whole: str) -> None:
+        """Note that the script knows a file to be missing, so it may start it with a header."""
+        self._absent.append(whole)
 
     def note_name(self, path: Any, whole: str) -> None:
         """Record the script's name for the resolved path `whole`, if a symlink leads there.
@@ -107,12 +121,13 @@ class ResultWrites:
 
     def before_removal(self, whole: str) -> None:
         """Record a deletion, if it may affect a file that this host has written."""
+        self.note_absence(whole)
         if self.is_near_writes(whole):
             self.record(Action.REMOVES, whole)
 
-    def record(self, action: Action, whole: str, source: str = "") -> None:
+    def record(self, action: Action, whole: str, source: str = "", offset: int = -1) -> None:
         """Append a record to this host's log."""
-        line = json.dumps(Write(action, whole, int(os.environ.get("RANK") or 0), source))
+        line = json.dumps(Write(action, whole, int(os.environ.get("RANK") or 0), source, offset))
         with suppress(OSError):
             # `posix` bypasses our patches, and a single write keeps lines from interleaving.
             file = posix.open(f"{self._control}/{LOG}", os.O_WRONLY | os.O_APPEND)
