@@ -1,6 +1,10 @@
 """Clearing the local `datasets` cache also discards what our runs have cached on remote hosts."""
 
+import os
 import shutil
+
+from arignote.ssh.files.datasets_cache import drop_outdated
+from arignote.ssh.worker.datasets_ledger import note_rename
 
 CACHE = ".cache/huggingface/datasets"
 SCRIPT = f"""
@@ -42,3 +46,23 @@ def test_a_cache_that_the_hosts_share_is_left_alone(site):
     (site.homes / "b" / CACHE / "json/default/0.0.0/ab/cache-0.arrow").unlink()
     site.run(script, arguments=["2"])
     assert site.files() == {"0": "2 1 1", "1": "1 1 1"}
+
+
+def test_only_our_unchanged_results_are_deleted(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    ((name, setup),) = drop_outdated("launcher", 1, {"all": 0}, []).items()
+    monkeypatch.setenv(name, setup)
+    (folder := tmp_path / "json/default/0.0.0/ab").mkdir(parents=True)
+    for file in ("cache-ours.arrow", "cache-replaced.arrow", "cache-own.arrow", "train.arrow"):
+        (folder / file).touch()
+        if "own" not in file:
+            note_rename(str(folder / file))
+    os.utime(folder / "cache-replaced.arrow", (1, 1))
+    # A killed worker may leave half a line.
+    with (tmp_path / "arignote/datasets/from-launcher.jsonl").open("a") as ledger:
+        ledger.write('["/half')
+    before = set(folder.iterdir())
+    drop_outdated("launcher", 2, {"all": 0}, []), drop_outdated("other", 2, {"all": 2}, [])
+    assert set(folder.iterdir()) == before
+    drop_outdated("launcher", 3, {"all": 2}, [])
+    assert before - set(folder.iterdir()) == {folder / "cache-ours.arrow"}

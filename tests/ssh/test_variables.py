@@ -1,13 +1,17 @@
 """Remote workers get the environment variables that they read, except for possible secrets."""
 
+import queue
 import re
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
 from arignote.launch_common.variables import for_other_hosts, secrets_left, without_secrets
 from arignote.ssh import command
+from arignote.ssh.console import Console
+from arignote.ssh.differences import Differences
 from arignote.ssh.variable_reads import is_harmless, unforwarded_variables
 
 
@@ -142,3 +146,28 @@ scaled = torch.compile(lambda x: x * int(os.getenv("SCALE", "3")), backend="eage
 assert scaled(torch.ones(1)) == 5 and os.getenv("SCALE") == "5" and scaled(torch.ones(1)) == 5
 """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def warnings_about(first, other, *reported):
+    """Return the warnings for two workers' arguments, given the differences that stop the run."""
+    hosts = SimpleNamespace(inputs=SimpleNamespace(reported=reported), events=queue.SimpleQueue())
+    differences = Differences(hosts)
+    differences.compare("b", 0, [1, 0, 1], other.split())
+    differences.compare("localhost", 0, [0, 0, 0], first.split())
+    return [hosts.events.get().news.line for _ in range(hosts.events.qsize())]
+
+
+def test_a_withheld_variable_causes_no_warning_about_arguments(monkeypatch):
+    monkeypatch.setenv("HF_TOKEN", "hf_madeUp"), monkeypatch.setenv("DB_PW", "x1y2")
+    assert len(warnings_about("--tag=Run", "--tag=")) == 1
+    assert not warnings_about("--tag=Run", "--tag=", "TAG is not set on b")
+    assert not warnings_about("--login hf_madeUp", "--login")
+    assert not warnings_about("--login=x1y2", "--login=")
+    assert not warnings_about("--hub_token from-a-file", "--hub_token")
+
+
+def test_no_status_message_prints_a_secret(monkeypatch, capfd):
+    monkeypatch.setenv("HF_TOKEN", "hf_madeUp")
+    console = Console()
+    console.say("a hf_madeUp"), console.remark("b hf_madeUp"), console.flush_remarks()
+    assert capfd.readouterr().err == "arignote: a $HF_TOKEN\narignote: b $HF_TOKEN\n"
