@@ -50,7 +50,7 @@ path = home / "runs/out/last.pt"
 print("resumed", rank, path.exists() and path.read_text())
 """
     assert stopped(site, script + UPDATE).endswith(
-        "me@b is missing ~/runs/out/last.pt. Add --copy ~/runs/out to upload ~/runs/out (1 file, "
+        "me@b is missing ~/runs/out/last.pt. Add --copy ~/runs/out to upload that path (1 file, "
         "6 B). To let each host use its own version, or none, add --no-copy ~/runs/out."
     )
     assert not list((site.homes / "b").rglob("last.pt"))

@@ -54,6 +54,8 @@ class Remedy(NamedTuple):
 
     def advice(self, sizes: str) -> list[str]:
         """Return the sentences that name the options. `sizes` describes the paths in `copies`."""
+        if len(self.copies) == 1:
+            sizes = sizes.replace(with_tilde(self.copies[0]), "that path", 1)
         goal = f"upload {sizes}" if sizes else "use what the local host has on all hosts"
         lines = [f"Add {self} to {goal}."] if self else []
         if paths := dict.fromkeys([*self.copies, *self.no_copies]):

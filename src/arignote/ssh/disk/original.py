@@ -52,3 +52,9 @@ class Original(NamedTuple):
     def prefix(self) -> str:
         """This directory's path with a trailing slash, or "" if it is the working directory."""
         return "" if self.scope.is_whole else str(self.root).rstrip("/") + "/"
+
+    @property
+    def short_prefix(self) -> str:
+        """The `prefix` for messages, with the home directory abbreviated as `~`."""
+        rest = self.prefix.removeprefix(f"{Path.home()}/")
+        return rest if rest == self.prefix else f"~/{rest}"

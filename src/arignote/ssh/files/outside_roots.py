@@ -66,11 +66,6 @@ class OutsideRoot:
             excluded += filter(None, [sibling_of(self.relative(working))])
         self.scope = Scope(named, extended, excluded)
 
-    def __str__(self) -> str:
-        if len(self.paths) == 1:
-            return str(next(iter(self.paths)))
-        return f"{self.root} ({len(self.paths):,} selected paths)"
-
     @property
     def whole(self) -> Path:
         """The path itself if the group has only one path, and otherwise the root directory."""

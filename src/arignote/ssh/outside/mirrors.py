@@ -126,7 +126,7 @@ class OutsideMirrors(MirrorSet):
         folders = [folder for folder, packed in self.tree.items() if now.get(folder) != packed]
         old = unpacked(self.tree, folders)
         if paths := [
-            self.original.prefix + path
+            self.original.short_prefix + path
             for path in changed(unpacked(now, folders), old)
             if path in old and scan.is_behind_symlink(path) and not is_log(path)
         ]:

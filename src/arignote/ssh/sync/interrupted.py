@@ -110,9 +110,9 @@ class InterruptedRuns:
                     )
                     is_here = mirror.host in self._hosts.by_name and not note.twin()
                     raise UserError(
-                        f"the checkpoint shards {original.prefix}{path} and "
-                        f"{original.prefix}{other} may be from different saves, because the files "
-                        f"that an interrupted run left on {mirror.host} are not accessible. "
+                        f"the checkpoint shards {original.short_prefix}{path} and "
+                        f"{original.short_prefix}{other} may be from different saves, because the "
+                        f"files that an interrupted run left on {mirror.host} are not accessible. "
                         f"{'' if is_here else how}To continue without them, verify the checkpoint "
                         f"and then delete {os.path.relpath(note.path)}"
                     )

@@ -85,7 +85,7 @@ def _submit(
         version = broker.checked(disk, change)
         session.siblings.show(version.path)
         now = broker.home.version_at(version.path)
-        paths.append(session.original.prefix + version.path)
+        paths.append(session.original.short_prefix + version.path)
         # The user may since have edited the file, or deleted its directory to start over.
         is_unchanged = any(is_same(now.entry or ABSENT, base) for base in bases)
         if broker.home.excludes(version.path):

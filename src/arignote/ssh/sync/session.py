@@ -61,7 +61,7 @@ class Session:
         calls = {disk: hosts.by_name[name].calls for disk, name in enumerate(ranks) if disk != HOME}
         lowest = [min(some, default=-1) for some in ranks.values()]
         first = lowest.index(0) if 0 in lowest else HOME
-        self.notices = Notices(self.names, first, original.prefix, self._say)
+        self.notices = Notices(self.names, first, original.short_prefix, self._say)
 
         def is_lost(disk: int) -> bool:
             return disk != HOME and bool(calls[disk].why_closed)
