@@ -278,10 +278,8 @@ class Exchange:
             return False
         if ours is None:
             return not self.was_deleted(path)
-        is_whole, is_tail = (
-            written.action in (Action.REPLACES, Action.MOVES),
-            _is_tail(written, theirs),
-        )
+        is_whole = written.action in (Action.REPLACES, Action.MOVES)
+        is_tail = _is_tail(written, theirs)
         if known and identity(known.ours) == identity(ours):
             return is_whole or is_tail or not (path in self._extended or self._heads.get(path))
         # Only a complete file replaces one that predates the run. A newer file has another writer.
