@@ -34,6 +34,11 @@ def test_ddp_with_equal_weights(cli, rule):
         assert said.count("without synchronizing") == (name == "local_steps"), name
 
 
+def test_ddp_without_a_rule(cli):
+    script = SCRIPT.with_name("optimizers_without_rule.py")
+    run_on_hosts(cli, "ab", script, ARIGNOTE_STARTED="1")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", ["bsp", "trickle"])
 def test_ddp_with_a_session(cli, rule):

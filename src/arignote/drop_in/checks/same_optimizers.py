@@ -8,23 +8,31 @@ The comparison runs in `optimizer.step()`, because a script may set its learning
 But a worker may skip that step, so the comparison is not a collective. Each worker sends its
 settings to the others, and waits a few seconds for theirs. A worker that arrives later still
 compares its own settings, and stops the run if they differ.
+
+Without a rule, we do not see the backward passes. `_CheckWithoutRule` therefore only compares the
+workers if all of them step at the same time.
 """
 
 from __future__ import annotations
 
 import functools
 import inspect
+import json
+import os
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from arignote.base import accelerator, env_vars, internals
+from arignote.base import accelerator, env_vars, failure, internals
 from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 from arignote.comm.notes import Notes, Topic
@@ -41,7 +49,10 @@ _MOST_COMPARISONS = 8
 _UNSCHEDULED = "initial_lr", optimizer_settings.STEP_COUNT
 """The settings that can be compared if the workers take their first steps at different times."""
 
-_checks: WeakKeyDictionary[OptimizerCheck, None] = WeakKeyDictionary()
+_checks: WeakKeyDictionary[OptimizerCheck | _CheckWithoutRule, None] = WeakKeyDictionary()
+_without_rule: WeakKeyDictionary[DistributedDataParallel, _CheckWithoutRule] = WeakKeyDictionary()
+_wrapper_counts = Counter[str]()
+"""The number of DDP wrappers without a rule so far, for each group of workers."""
 _settled: WeakSet[Optimizer] = WeakSet()
 """The optimizers that need no attention until another model starts to train."""
 _compared: WeakSet[Optimizer] = WeakSet()
@@ -133,11 +144,7 @@ class OptimizerCheck:
             for rank, (passes, theirs) in arrived.items()
         }
         if text := self._difference(by_rank, is_loose=self._has_local_steps):
-            raise UserError(
-                f"the workers would train different models, because {text}. Make sure that all "
-                "hosts load the same checkpoint and use the same settings. If the script reads "
-                "them from a file that only the local host has, pass that file to --copy."
-            )
+            raise _error_for(text)
 
     def after_divergence(self, groups: list[Group]) -> None:
         """Compare parameter groups after the weights have diverged. All ranks must call this.
@@ -177,14 +184,75 @@ class OptimizerCheck:
 
     def _difference(self, by_rank: Mapping[int, list[Group]], *, is_loose: bool) -> str:
         found = optimizer_settings.difference(by_rank, is_loose=is_loose)
-        if found is None:
-            return ""
-        peers = self._mail.workers.peers
-        first, other = (
-            f"{value} for worker {rank} on {env_vars.host_of(rank, peers[rank].host)}"
-            for rank, value in zip(found.ranks, found.values, strict=True)
-        )
-        return f"{found.subject} is {first}, but {other}"
+        return _describe(found, lambda rank: self._mail.workers.peers[rank].host) if found else ""
+
+
+@internals.not_compiled
+class _CheckWithoutRule:
+    """Compares the optimizers of a plain DDP model through the store of its process group."""
+
+    def __init__(self, ddp: DistributedDataParallel) -> None:
+        self._ddp, self._store = ref(ddp), ddp.process_group.get_group_store()
+        self._ranks = dist.get_process_group_ranks(ddp.process_group)
+        _wrapper_counts[str(self._ranks)] += 1
+        self._key = f"arignote/optimizers/{_wrapper_counts[str(self._ranks)]}"
+        self.comparisons = 0
+        _checks[self] = None
+        _settled.clear()
+
+    def names(self) -> dict[int, str]:
+        """Return the name of each synchronized parameter, or nothing after `no_sync()`."""
+        if (ddp := self._ddp()) is None or not getattr(ddp, "require_forward_param_sync", False):
+            return {}
+        named = ddp.module.named_parameters()
+        return {id(one): name for name, one in named if name not in ddp.parameters_to_ignore}
+
+    def before_update(self, groups: list[Group]) -> None:
+        """End the run if all workers take this step, and their parameter groups differ."""
+        self.comparisons += 1
+        keys = {rank: f"{self._key}/{self.comparisons}/{rank}" for rank in self._ranks}
+        own, deadline = keys[dist.get_rank()], time.monotonic() + _WAIT_SECONDS
+        # The worker that hosts the store may have exited, and the launcher then reports why.
+        with suppress(RuntimeError):
+            self._store.set(own, json.dumps(groups))
+            while not self._store.check([*keys.values()]):
+                if time.monotonic() > deadline:
+                    # This worker may be on its own, for example to search for a learning rate.
+                    self._store.set(own, "[]")
+                    self.comparisons = _MOST_COMPARISONS
+                    return
+                time.sleep(_NAP_SECONDS)
+            texts = zip(keys, self._store.multi_get([*keys.values()]), strict=True)
+            by_rank = {rank: [Group(*one) for one in json.loads(text)] for rank, text in texts}
+            if found := optimizer_settings.difference(by_rank, is_loose=False):
+                error = _error_for(_describe(found, lambda _: "its host"))
+                failure.report_and_exit(error, dist.get_rank())
+
+
+def watch_without_rule(ddp: DistributedDataParallel) -> None:
+    """Compare the optimizers of a new DDP wrapper, if a run without a rule has several hosts."""
+    has_hosts = os.environ.get("LOCAL_WORLD_SIZE") != os.environ.get("WORLD_SIZE")
+    # A custom process group may have no store, or may be unknown to `torch.distributed`.
+    with suppress(AttributeError, KeyError, ValueError, RuntimeError):
+        if has_hosts and ddp not in _without_rule and ddp.process_group.get_group_store():
+            _without_rule[ddp] = _CheckWithoutRule(ddp)
+            install()
+
+
+def _describe(found: optimizer_settings.Difference, host: Callable[[int], str]) -> str:
+    first, other = (
+        f"{value} for worker {rank} on {env_vars.host_of(rank, host(rank))}"
+        for rank, value in zip(found.ranks, found.values, strict=True)
+    )
+    return f"{found.subject} is {first}, but {other}"
+
+
+def _error_for(difference: str) -> UserError:
+    return UserError(
+        f"the workers would train different models, because {difference}. Make sure that all "
+        "hosts load the same checkpoint and use the same settings. If the script reads them from a "
+        "file that only the local host has, pass that file to --copy."
+    )
 
 
 def _unscheduled(group: Group) -> Group:
@@ -192,6 +260,7 @@ def _unscheduled(group: Group) -> Group:
     return group._replace(settings=kept)
 
 
+@functools.cache
 def install() -> None:
     """Register the global optimizer hook that runs the checks."""
     register_optimizer_step_pre_hook(_before_step)
@@ -219,8 +288,7 @@ def _then_compare(optimizer: Optimizer, closure: Callable[..., Any]) -> Callable
     @functools.wraps(closure)
     def run(*arguments: Any, **options: Any) -> Any:
         loss = closure(*arguments, **options)
-        if optimizer not in _settled:
-            _compare(optimizer)
+        _compare(optimizer)
         return loss
 
     return run
