@@ -16,7 +16,7 @@ from arignote.cli import arignote as command_line
 
 ROOT = Path(__file__).parents[2]
 CALL = re.compile(
-    r"\b(?:Patch|registry\.replace|replace_method|replace_everywhere|_patch_if_there)"
+    r"\b(?:Patch|registry\.replace|replace_method|replace_everywhere|patch_if_there)"
     r'\(\s*[^,]+,\s*"(\w+)"'
 )
 

@@ -58,7 +58,7 @@ def card(monkeypatch, tmp_path):
     state = tmp_path / "cards/mlx5_0/ports/1/state"
     state.parent.mkdir(parents=True)
     state.write_text("4: ACTIVE\n")
-    monkeypatch.setattr(nccl_setup, "_CARDS", tmp_path / "cards")
+    monkeypatch.setattr(nccl_setup.network, "_ADAPTERS", tmp_path / "cards")
     monkeypatch.setattr(nccl_setup, "_VERBS", "libc.so.6")
     return state
 

@@ -72,19 +72,6 @@ def read_all(connection):
     return b"".join(parts)
 
 
-def test_only_the_admitted_addresses_pass_and_few_strangers_get_a_line(capfd):
-    def refused(admitted, sources):
-        relay = server.Relay(streams.Streams(serves_others=True), 0, admitted)
-        return [source for source in sources if relay._refuses(server._parse_address(source))]
-
-    hosts = ["::ffff:10.0.0.2", "10.9.9.9", "fd00:0::2", "fe80::2%eth0", "127.0.0.1", "::1"]
-    strangers = ["::ffff:10.0.0.3", "10.0.0.3", "fd00::3", "::10.0.0.2", "10.0.0.4"]
-    assert refused([], strangers) == []
-    admitted = ["10.0.0.2", "::ffff:10.9.9.9", "fd00::2", "fe80::2"]
-    assert refused(admitted, hosts + strangers) == strangers
-    assert capfd.readouterr().err.count("the master port rejected a connection") == 3
-
-
 def test_strays_are_dropped_while_the_store_works(relay, stack, monkeypatch):
     monkeypatch.setattr(server, "ADMIT_SECONDS", 600.0)
     # The store's client must not wait behind a connection that has said nothing yet.

@@ -113,7 +113,7 @@ def test_only_claimed_files_are_removed(tmp_path, monkeypatch, counters, launche
     elif launcher == "killed mpi":
         Leftovers(folder)._shell.communicate()
     else:
-        torchrun = Torchrun(None, None)
+        torchrun = Torchrun(None, None, None)
         torchrun._folder = folder
         torchrun.remove_folder()
     assert (mine.exists(), sockets.exists(), other.exists()) == (False, False, True)

@@ -63,7 +63,7 @@ def test_an_mpi_behind_the_firewall_is_only_tried_here(doctor):
 
 def test_through_one_open_port(doctor):
     found = doctor("--hosts localhost,b --master-port 4000 --json")
-    assert found["way"] == "directly, with all traffic going through the master port"
+    assert found["way"] == "over TLS"
     assert len(found["links"]) == 1
 
 

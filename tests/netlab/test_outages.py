@@ -136,7 +136,7 @@ def drawn_runs(seed):
     """Return ten runs with two outages each, in which all kinds and lengths occur."""
     draw = random.Random(seed)
     lengths = [5, *sorted(draw.randint(5, 240) for _ in range(18)), 240]
-    ways = list(product(("directly", "through an ssh tunnel"), ("qsgd:bits=32", "trickle")))
+    ways = list(product(("over TLS", "through an ssh tunnel"), ("qsgd:bits=32", "trickle")))
     # Each way meets each moment, and each moment meets both kinds of outage.
     moments = ["step", "barrier", "save", "fetch"]
     runs = []
@@ -161,7 +161,7 @@ def drawn_runs(seed):
 def test_twenty_drawn_outages(tmp_path):
     """The runs mostly sleep, so they go side by side. ARIGNOTE_OUTAGE_SEED draws others."""
     require_ssh()
-    runs = [("directly", "qsgd:bits=32", []), *drawn_runs(os.getenv("ARIGNOTE_OUTAGE_SEED", "0"))]
+    runs = [("over TLS", "qsgd:bits=32", []), *drawn_runs(os.getenv("ARIGNOTE_OUTAGE_SEED", "0"))]
     starting = threading.Semaphore(3)
 
     def run(number):
@@ -172,7 +172,7 @@ def test_twenty_drawn_outages(tmp_path):
         moments = " ".join(moment for moment, _, _ in outages)
         lines = [
             LINK,
-            DIRECTLY * (way == "directly"),
+            DIRECTLY * (way == "over TLS"),
             f"start {RUN} --rule {rule} train.py {moments}",
         ]
         lines += ["said 'step 0 of'; touch $TOP/started", *cuts, "finish"]

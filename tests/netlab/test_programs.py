@@ -49,7 +49,7 @@ class Case(NamedTuple):
     saved: str
     """A pattern for the one result of the run."""
     dtype: str = "bfloat16"
-    is_direct: bool = True
+    is_open: bool = True
     concerns: tuple[str, ...] = ()
     """How those warnings begin for which this program gives cause."""
 
@@ -80,11 +80,11 @@ CASES = {
         "out/final/lit_model.pth",
     ),
     "hydra": Case("python app.py trainer.max_epochs=1", "outputs/**/*.ckpt", "float16"),
-    "trl-torchrun": Case(f"{TRL} --nproc_per_node 8", "out/model.safetensors", is_direct=False),
+    "trl-torchrun": Case(f"{TRL} --nproc_per_node 8", "out/model.safetensors", is_open=False),
     "llamafactory-torchrun": Case(
         f"env FORCE_TORCHRUN=1 NPROC_PER_NODE=8 OPTIM_TORCH=0 {LLAMAFACTORY}",
         ADAPTER,
-        is_direct=False,
+        is_open=False,
     ),
     "ultralytics": Case(YOLO, "runs/detect/train/weights/best.pt", "float16"),
     "sentence_transformers": Case(
@@ -102,11 +102,22 @@ CASES = {
 
 
 def run(
-    lab, program, command, *, is_direct=True, gpus=1, code=0, then="", has_probe=True, is_slow=False
+    lab,
+    program,
+    command,
+    *,
+    is_open=True,
+    connect="auto",
+    gpus=1,
+    code=0,
+    then="",
+    has_probe=True,
+    is_slow=False,
 ):
     """Run a program's command in a folder that only the first host has; return the output.
 
     Args:
+        is_open: whether the hosts have no firewall, which would require a tunnel.
         then: further lines for the shell, in which `$OURS` is our command.
         is_slow: whether the network is so slow that auto switches to trickle.
     """
@@ -116,12 +127,12 @@ def run(
     prepare = "true" if program == "hydra" else f"{commands}/python {SUPPORT}/prepare.py {program}"
     stand_in = f"PYTORCH_STAND_IN_GPUS={gpus} {STAND_IN}"
     lab(
-        f"""export {OFFLINE}; unset PYTHONPATH PYTEST_CURRENT_TEST
+        f"""export {OFFLINE} ARIGNOTE_CONNECT={connect}; unset PYTHONPATH PYTEST_CURRENT_TEST
         {prepare} || exit
         export {stand_in} {supplied_timings.STEP_VARIABLE}={0.01 if is_slow else 2}
         export PYTHONPATH={f"{SUPPORT}/probe:" * has_probe}{supplied_timings.FOLDER}
         echo export {stand_in} >> $TOP/disk1/.bashrc
-        {"for n in 0 1; do $ON h$n nft flush ruleset; done" if is_direct else ""}
+        {"for n in 0 1; do $ON h$n nft flush ruleset; done" if is_open else ""}
         OURS="{commands}/arignote run --hosts localhost,b --rule auto"
         note run $OURS {command}
         {then}""",
@@ -141,11 +152,11 @@ def check_lines(output, concerns=()):
 
 def check_training(lab, program, case):
     """Check that the workers train one model on different samples; return their records."""
-    output = run(lab, program, case.command, is_direct=case.is_direct)
+    output = run(lab, program, case.command, is_open=case.is_open)
     here, there = (json.loads((lab.project / f"probe-{n}.json").read_text()) for n in range(2))
     for record in (here, there):
         assert f"torch.{case.dtype} on cuda:0" in record["precisions"]
-        assert "nccl" in record["backend"] or not case.is_direct
+        assert "nccl" in record["backend"]
     assert here["samples"] and len(here["samples"]) == len(there["samples"])
     assert not set(here["samples"]) & set(there["samples"])
     assert len(set(here["weights"])) > 2, "the weights have not changed"
@@ -245,8 +256,8 @@ def test_trl_with_zero_3_stays_on_qsgd_if_a_callback_keeps_a_moving_average(lab)
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("is_direct", [True, False])
-def test_the_deepspeed_of_trl_waits_for_its_streams(lab, is_direct):
+@pytest.mark.parametrize("connect", ["auto", "direct"])
+def test_the_deepspeed_of_trl_waits_for_its_streams(lab, connect):
     """Each stream is late, so a missing wait gives other weights than those of plain DeepSpeed."""
     cases = [f"train,stage={stage},steps=3" for stage in "0123"]
     cases += [f"train,stage={n},steps=3,dtype=fp16,overflow,overlap_comm" for n in "23"]
@@ -258,12 +269,14 @@ def test_the_deepspeed_of_trl_waits_for_its_streams(lab, is_direct):
     without_rule = "${OURS% --hosts *} --hosts localhost:2,b:2"
     then = f"note plain {without_rule} {late} plain {' '.join(cases)}"
     command = f"--rule qsgd:bits=32 {late} ours {' '.join(cases)}"
-    run(lab, "trl", command, gpus=2, is_direct=is_direct, then=then, has_probe=False)
+    run(lab, "trl", command, gpus=2, connect=connect, then=then, has_probe=False)
     lab.log("plain", 0)
     ours, plain = (torch.load(lab.project / f"{name}.pt") for name in ("ours", "plain"))
     for case in cases:
         if case.startswith("waits"):
-            assert ours[case]["deepspeed"] and not (is_direct and ours[case]["arignote"]), case
+            assert ours[case]["deepspeed"] and not (
+                connect == "direct" and ours[case]["arignote"]
+            ), case
         else:
             apart = (ours[case]["weights"] - plain[case]["weights"]).abs().max()
             assert apart <= (2e-3 if "fp16" in case else 1e-6), case
@@ -315,7 +328,7 @@ def test_a_script_for_ultralytics_gets_a_new_folder_and_the_best_model_on_four_w
     earlier = lab.project / "runs/train/results.csv"
     earlier.parent.mkdir(parents=True)
     earlier.write_text("epoch\n1\n")
-    check_lines(run(lab, "ultralytics", "detect.py", is_direct=False, gpus=2))
+    check_lines(run(lab, "ultralytics", "detect.py", is_open=False, gpus=2))
     assert earlier.read_text() == "epoch\n1\n"
     ends = [json.loads((lab.project / f"end-{rank}.json").read_text()) for rank in range(4)]
     assert [end.pop("device") for end in ends] == ["cuda:0", "cuda:1"] * 2

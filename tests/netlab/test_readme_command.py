@@ -75,9 +75,9 @@ def test_this_is_the_command_of_the_readme():
     assert f"arignote {COMMAND} " in (Path(__file__).parents[2] / "README.md").read_text()
 
 
-@pytest.mark.parametrize("way", ["directly", "through an ssh tunnel"])
+@pytest.mark.parametrize("way", ["over TLS", "through an ssh tunnel"])
 def test_it_trains(lab, way):
-    firewall = NO_FIREWALL if way == "directly" else ""
+    firewall = NO_FIREWALL if way == "over TLS" else ""
     shutil.copy(changed_functions.__file__, lab.project)
     with_patches = SCRIPT.replace("first=first", "**__import__('changed_functions').compare()")
     lab(f"{firewall}\nnote run {arignote()} {COMMAND} train.py", with_patches)
@@ -139,7 +139,7 @@ def test_the_source_uses_no_name_that_another_python_lacks(python):
 def test_another_python_trains(lab, python):
     lab.installed.append(python.parents[1])
     lab(f"{NO_FIREWALL}\nnote run {arignote(python)} {COMMAND} train.py", SCRIPT)
-    assert "The workers connect directly" in lab.log("run") and "Warning" not in lab.log("run")
+    assert "The workers connect over TLS" in lab.log("run") and "Warning" not in lab.log("run")
     assert {one["python"] for one in results(lab)} == {str(python.parents[1])}
 
 

@@ -86,7 +86,7 @@ def test_the_weights_are_those_of_two_torchruns_by_hand(lab):
         "torch.distributed.run --nnodes=2 --master-addr=localhost"
     )
     lab(f"""
-        note ours {RUN} --hosts localhost,b {FIXED} train.py listeners
+        note ours env ARIGNOTE_CONNECT=tunnel {RUN} --hosts localhost,b {FIXED} train.py listeners
         ssh -ntt -R 29500:localhost:29500 b sleep infinity > /dev/null 2>&1 & tunnel=$!
         cp train.py $TOP; ssh b {by_hand} --node-rank=1 $TOP/train.py > /dev/null &
         note hand {by_hand} --node-rank=0 train.py; kill $tunnel""")
@@ -118,15 +118,6 @@ def test_ddp_and_fsdp_with_a_first_host_behind_a_jump_host(lab):
     script = f"{PLAIN}{FSDP}dist.destroy_process_group()"
     lab(f"note run {RUN} --hosts c:2,b:2 --rule auto train.py", script, hosts=3)
     assert_that_ddp_and_fsdp_agree(lab, workers=4)
-
-
-def test_a_public_address_gets_a_tunnel_even_without_a_firewall(lab):
-    # The lab has no way out, so this address is only its own.
-    lab(f"""
-        for n in 0 1; do $ON h$n nft flush ruleset; done
-        $ON h1 ip address add 1.2.3.4/32 dev eth0
-        note public {RUN} --hosts localhost,b --rule bsp train.py""")
-    assert "through an ssh tunnel" in lab.log("public")
 
 
 FROM_OUTSIDE = {
@@ -263,7 +254,8 @@ def test_each_mistake_takes_one_line(lab):
     ],
 )
 def test_an_sshd_that_gives_no_safe_tunnel_is_named(lab, option, said):
-    lab(f"note run {RUN} --hosts localhost,b {FIXED} train.py", sshd=f"-o {option}")
+    run = f"env ARIGNOTE_CONNECT=tunnel {RUN} --hosts localhost,b {FIXED} train.py"
+    lab(f"note run {run}", sshd=f"-o {option}")
     assert said in lab.log("run", 2)
 
 

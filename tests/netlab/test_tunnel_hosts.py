@@ -6,12 +6,11 @@ import sys
 from arignote.comm.connect_mode import tunnel_command
 
 USE = """
-import subprocess, sys, time
+import socket, subprocess, sys, time
 from pathlib import Path
 import psutil
 from arignote.ssh.connection import AgentConnection
-from arignote.ssh.host.ports import Port
-from arignote.ssh.tunnels import Tunnel
+from arignote.ssh.tunnels import Forward, Tunnel
 
 def until(what, condition):
     deadline = time.monotonic() + 280
@@ -27,11 +26,11 @@ before = psutil.pids()
 if sys.argv[1:]:
     close = subprocess.Popen(sys.argv[1:], stdin=subprocess.DEVNULL).kill
 else:
-    close = Tunnel(AgentConnection("b", None), "-L", 29500, 22).close
+    close = Tunnel(AgentConnection("b", None), [Forward("-L", 29500, 22)]).close
 until("a command runs", commands)
 # A forwarded connection would get the option too.
 until("sshd ends Nagle's algorithm", lambda: "setting TCP_NODELAY" in Path("log1").read_text())
-assert Port().dial(["127.0.0.1"], 29500, "SSH-2.0", 30)
+assert socket.create_connection(("127.0.0.1", 29500), 30).recv(7) == b"SSH-2.0"
 close()
 until("the command ends", lambda: not commands())
 """

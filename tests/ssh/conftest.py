@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 SSH = """
-import os, socket, sys
+import os, socket, sys, threading
 options = [one for one in sys.argv[1:] if one.startswith("-")]
 host, *command = sys.argv[1 + len(options):]
 home = os.path.join(os.environ["HOMES"], host.partition("@")[2])
@@ -26,15 +26,26 @@ if command and not options[-1].startswith(("-L", "-R")):
     kept["TORCH_DEVICE_BACKEND_AUTOLOAD"] = "0"
     os.execve("/bin/sh", ["sh", "-c", *command], {**kept, "HOME": home})
 def copy(source, target):
-    target.sendall(source.recv(4096))
-_, port, _, to_port = options[-1].split(":")
-listener = socket.create_server(("127.0.0.1", int(port)))
-while True:
-    with listener.accept()[0] as near:
+    try:
+        while data := source.recv(4096):
+            target.sendall(data)
+        target.shutdown(socket.SHUT_WR)
+    except OSError:
+        pass
+def forward(port, to_port):
+    listener = socket.create_server(("127.0.0.1", port))
+    while True:
+        near = listener.accept()[0]
         try:
-            copy(socket.create_connection(("127.0.0.1", int(to_port))), near)
+            far = socket.create_connection(("127.0.0.1", to_port))
         except OSError:
-            pass
+            near.close()
+            continue
+        for ends in (near, far), (far, near):
+            threading.Thread(target=copy, args=ends).start()
+for option in (one for one in options if one.startswith(("-L", "-R"))):
+    threading.Thread(target=forward, args=[*map(int, option.split(":")[1::2])]).start()
+threading.Event().wait()
 """
 OWN_DISK = """
 import os
@@ -109,6 +120,7 @@ class Site:
             "modules/sitecustomize.py": OWN_DISK,
             "modules/torch/__init__.py": TORCH,
             "modules/torch/version.py": "__version__ = '2'\ncuda = None\nhip = None",
+            "modules/torch/distributed/__init__.py": "class TCPStore:\n def __init__(self): ...",
             "modules/torch/distributed/run.py": TORCHRUN,
             "homes/b/own-disk": "",
             "homes/c/own-disk": "",

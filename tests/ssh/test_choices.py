@@ -11,7 +11,7 @@ from arignote.base.failure import FailureReport
 from arignote.cli import main
 from arignote.config.settings import Launch
 from arignote.launch_common.hosts import Host, parse_host
-from arignote.ssh import job, login, tunnels
+from arignote.ssh import job, login
 from arignote.ssh.cause import Failure, FailureKind, first_cause
 from arignote.ssh.checks import ask_and_check
 from arignote.ssh.console import Console
@@ -109,12 +109,6 @@ def test_another_build_is_refused_unless_the_user_allows_it():
     with pytest.raises(UserError, match=r"different build .*pip install"):
         ask_and_check(link, Launch(), counts_gpus=False)
     ask_and_check(link, Launch(check_hosts=False), counts_gpus=False)
-
-
-def test_public_addresses():
-    private = ["127.0.0.1", "10.1.2.3", "192.168.0.2", "100.101.1.2", "fe80::1", "fd00::1"]
-    assert not tunnels.is_public(private)
-    assert tunnels.is_public([*private, "1.2.3.4"]) and tunnels.is_public([*private, "2a01::1"])
 
 
 def reported(host, rank, *, may_pass, message=""):

@@ -10,20 +10,13 @@ import struct
 import termios
 import time
 from contextlib import suppress
-from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 from limits import WAIT_SECONDS
 from torch_launch import free_port
 
-from arignote.comm.relay.forwarder import LOST_RELAY_ADVICE
 from arignote.recorder.events import read_events
-from arignote.ssh.attempt import Attempt
-from arignote.ssh.connection import Event
-from arignote.ssh.console import Console
 from arignote.ssh.host.streams import Streams
-from arignote.ssh.protocol.events import Printed
 from arignote.ssh.worker.wrapper import stream_file
 
 ODD = "# a 'b' \"c\" [*]\\ é\n.txt"
@@ -354,8 +347,7 @@ rank and print(os.environ["MASTER_PORT"])
     port = free_port()
     out, err = site.run(script, f"--master-port={port}")
     assert "c10d" not in err
-    # An old tunnel may still hold the asked port there.
-    assert int(out.split()[-1]) != port
+    assert int(out.split()[-1]) == port
 
 
 def test_each_problem_gets_a_line(site):
@@ -393,18 +385,3 @@ def test_text_before_an_early_ctrl_d_waits_for_the_worker(tmp_path):
         assert [os.read(stdin, 99), os.read(stdin, 99)] == [b"yes\n", b""]
     finally:
         os.close(stdin), streams.close()
-
-
-def test_a_relay_that_we_have_killed_is_no_broken_tunnel(capfd):
-    def report(port):
-        text = f"arignote: the tunnel at port {port} has broken: {LOST_RELAY_ADVICE}\nlast words\n"
-        attempt.on_event(Event("b", Printed(0, 2, text)))
-
-    hosts = Mock(ask_living=lambda *_, **__: report(2))
-    folders = Mock(root=Path("/a"), paths={"b": "/b"})
-    start = Mock(placed=[], folders=folders, on_all=lambda *_: [])
-    attempt = Attempt(start, hosts, Console(), Mock(has_failed=lambda: False))
-    report(1)
-    attempt.run([])
-    said = capfd.readouterr().err
-    assert re.findall(r"port \d|last words", said) == ["port 1", "last words", "last words"]

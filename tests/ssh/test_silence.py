@@ -15,14 +15,12 @@ import psutil
 import pytest
 from limits import WAIT_SECONDS
 
-from arignote.comm.relay.server import ABOUT_PORT, HEARS_AGAIN, HEARS_NOTHING
 from arignote.ssh import channel, login, tags
 from arignote.ssh.channel import Channel, Kind
 from arignote.ssh.disk.changes import HOME, Change, ChangeReport, Move
 from arignote.ssh.disk.listing import Entry, Type
 from arignote.ssh.joins import Joins
 from arignote.ssh.outages import Watch
-from arignote.ssh.output import Output
 from arignote.ssh.probe import Probe, ProbeResult
 from arignote.ssh.protocol.process import Identity
 from arignote.ssh.sync import broker
@@ -240,15 +238,6 @@ meet("silent"), rank and time.sleep(3600), time.sleep(4), sys.exit(7)
         run.send_signal(signal.SIGINT)
         run.communicate(timeout=WAIT_SECONDS)
     assert run.returncode == 130
-
-
-def test_the_relay_only_speaks_of_a_silence_that_ssh_has_not_met():
-    lines, outages = [], [True, False]
-    output = Output(Mock(), Mock(say=lines.append), lambda: outages.pop(0))
-    for host in "bc":
-        output.log("a", f"arignote: {ABOUT_PORT}{HEARS_NOTHING} {host}\n")
-        output.log("a", f"arignote: {ABOUT_PORT}{HEARS_AGAIN} {host}\n")
-    assert [line[-1] for line in lines] == ["c", "c"]
 
 
 def test_a_rename_is_kept_until_every_host_has_reported(monkeypatch):

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import socket
+from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
 _INTERFACES = Path("/sys/class/net")
+_ADAPTERS = Path("/sys/class/infiniband")
+_FAST_MBIT = 10_000
 
 
 def interface_addresses() -> dict[str, list[str]]:
@@ -41,6 +45,41 @@ def interfaces_with_speed() -> set[str]:
         return {name for name in stated if not (_INTERFACES / name / "tun_flags").exists()}
     except OSError:
         return set()
+
+
+def has_active_adapter() -> bool:
+    """Return whether this host has an InfiniBand or RoCE adapter with an active port."""
+    with suppress(OSError):
+        return any("ACTIVE" in one.read_text().split() for one in _ADAPTERS.glob("*/ports/*/state"))
+    return False
+
+
+def has_fast_network() -> bool:
+    """Return whether this host has InfiniBand, RoCE or a link of at least 10 Gbit/s."""
+    # Virtual interfaces, such as Docker's, have no device, and claim a speed of 10 Gbit/s.
+    for device in _INTERFACES.glob("*/device"):
+        with suppress(OSError, ValueError):
+            if int(device.with_name("speed").read_text()) >= _FAST_MBIT:
+                return True
+    return has_active_adapter()
+
+
+def tcp_sockets() -> Iterator[socket.socket]:
+    """Yield a temporary duplicate of each TCP socket of this process, including native ones."""
+    for link in Path("/proc/self/fd").glob("*"):
+        # Other threads may close a descriptor at any time.
+        with suppress(OSError):
+            if link.is_socket():
+                with duplicate(int(link.name)) as one:
+                    if one.proto == socket.IPPROTO_TCP:
+                        yield one
+
+
+def duplicate(descriptor: int) -> socket.socket:
+    """Return a second handle of a socket, without changing the socket's blocking mode."""
+    # With SOCK_NONBLOCK, Python leaves the blocking mode alone even if the script has set a default
+    # timeout. The mode is shared with the descriptor's owner.
+    return socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=os.dup(descriptor))
 
 
 def interface_of(address: str) -> str:

@@ -37,11 +37,17 @@ def starting(workers: Sequence[tuple[str, int, str]], how: str) -> list[str]:
 
 
 def open_to_all(port: int) -> str:
-    """Return the security warning for a master port that accepts connections from anyone."""
+    """Return the security warning for a run that has opted out of the gate."""
     return (
-        f"anyone who can reach port {port} can run code as you (set ARIGNOTE_CONNECT=tunnel to "
-        "prevent this)"
+        f"their traffic is not encrypted, and anyone who can reach port {port} can run code as you "
+        "(unset ARIGNOTE_CONNECT to prevent this)"
     )
+
+
+DIRECT_INSTEAD = (
+    "On a network that you trust, run `ARIGNOTE_CONNECT=direct arignote run ...` to connect the "
+    "hosts without encryption or authentication."
+)
 
 
 # The rule

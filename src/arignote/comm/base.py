@@ -121,7 +121,7 @@ class Communicator(ABC):
     uses_gloo: bool = False
     """Whether the library is PyTorch's Gloo, in which case MPI may not be available."""
     is_forwarded: bool = False
-    """Whether the hosts only reach each other through the master port."""
+    """Whether the hosts reach each other only through the gate or the relay."""
     timeout_seconds: float
     """How long to wait for others before raising an error that names the missing workers."""
     seconds_for_files: ClassVar[float] = 0.0

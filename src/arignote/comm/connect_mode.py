@@ -1,13 +1,15 @@
-"""Parse ARIGNOTE_CONNECT, which selects how hosts connect to each other without MPI.
+"""Parse ARIGNOTE_CONNECT, which selects how hosts connect to each other.
 
-This module also builds the advice that error messages give about connection problems.
+In a run over ssh, every value but `direct` means the gate (`gate/`). For users who start torchrun
+themselves, the values select the relay (`relay/`). This module also builds the advice that error
+messages give about connection problems.
 """
 
 from __future__ import annotations
 
 import os
 
-from arignote.base.env_vars import CONNECT_VARIABLE
+from arignote.base.env_vars import CONNECT_VARIABLE, GATE_VARIABLE
 from arignote.base.errors import UserError, unknown
 from arignote.comm import waiting
 
@@ -17,6 +19,8 @@ ONE_PORT = "one-port"
 TUNNEL = "tunnel"
 """Like `one-port`, but all sockets listen only on the loopback interface."""
 DIRECT = "direct"
+GATE = "gate"
+"""The mode of the processes that the ssh launcher has put behind a gate. Users cannot set it."""
 _MODES = (AUTO, ONE_PORT, TUNNEL, DIRECT)
 OR_ONE_PORT = (
     f", or run a PyTorch launcher such as torchrun on every host with {CONNECT_VARIABLE}={ONE_PORT}"
@@ -25,16 +29,21 @@ OR_ONE_PORT = (
 
 
 def mode() -> str:
-    """Return the value of ARIGNOTE_CONNECT, and raise a UserError if it is invalid."""
+    """Return the value of ARIGNOTE_CONNECT, or GATE. Raise a UserError if the value is invalid."""
     value = os.environ.get(CONNECT_VARIABLE) or AUTO
     if value not in _MODES:
         raise UserError(unknown(CONNECT_VARIABLE, value, _MODES))
-    return value
+    return GATE if has_gate() and value != DIRECT else value
+
+
+def has_gate() -> bool:
+    """Return whether this process connects to other hosts through its host's gate."""
+    return GATE_VARIABLE in os.environ
 
 
 def is_forwarding_asked() -> bool:
-    """Return whether ARIGNOTE_CONNECT is set to anything other than `auto` or `direct`."""
-    return (os.environ.get(CONNECT_VARIABLE) or AUTO) not in (AUTO, DIRECT)
+    """Return whether the traffic between hosts must go through the gate or the relay."""
+    return has_gate() or (os.environ.get(CONNECT_VARIABLE) or AUTO) not in (AUTO, DIRECT)
 
 
 def tunnel_command(host: str, port: int, its_port: int) -> str:
@@ -76,12 +85,13 @@ def advice_after_restart() -> str:
 
 
 def keep_on_loopback() -> None:
-    """In `tunnel` mode, restrict Gloo, NCCL and PyTorch RPC to the loopback interface."""
-    if os.environ.get(CONNECT_VARIABLE) != TUNNEL:
+    """Behind a gate or a tunnel, restrict Gloo, NCCL and PyTorch RPC to the loopback interface."""
+    if not (has_gate() or os.environ.get(CONNECT_VARIABLE) == TUNNEL):
         return
     for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME"):
         given = os.environ.get(name) or "lo"
-        if given != "lo" and os.environ.get("LOCAL_RANK", "0") == "0":
+        # The gate has already chosen its network by these variables.
+        if given != "lo" and not has_gate() and os.environ.get("LOCAL_RANK", "0") == "0":
             waiting.say(
                 f"using {name}=lo instead of {given}, because {CONNECT_VARIABLE}={TUNNEL} is set"
             )

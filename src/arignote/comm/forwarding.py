@@ -3,7 +3,7 @@
 With forwarding, Gloo listens on a separate loopback address in each worker. When it looks up a
 remote peer in the store, it gets a port of this worker's forwarder process (`relay/`) instead. So
 all Gloo process groups are forwarded, including the script's, while connections within a host stay
-direct.
+direct. In a run over ssh, the gate (`gate/`) forwards the connections instead.
 """
 
 from __future__ import annotations
@@ -20,7 +20,14 @@ from arignote.base.env_vars import CONNECT_VARIABLE
 from arignote.base.errors import LostWorkerError
 from arignote.base.internals import gloo
 from arignote.comm import interfaces, master_port, nccl_setup, ports, waiting
-from arignote.comm.connect_mode import AUTO, OR_ONE_PORT, TUNNEL, is_forwarding_asked, mode
+from arignote.comm.connect_mode import (
+    AUTO,
+    OR_ONE_PORT,
+    TUNNEL,
+    has_gate,
+    is_forwarding_asked,
+    mode,
+)
 from arignote.comm.interfaces import Endpoint
 from arignote.comm.keepalive import seconds_of_silence
 from arignote.comm.relay.forwarder import Forwarder
@@ -80,6 +87,9 @@ def take_way(members: Members, seconds: float, *, uses_nccl: bool = False) -> li
         LostWorkerError: a worker or the relay has stopped answering.
     """
     os.environ.pop(_WAY_VARIABLE, None)  # A worker of another run may have started this one.
+    if has_gate() and len({peer.host for peer in members.peers}) > 1:
+        internals.require(gloo.ADDRESSES, "encrypting the traffic between hosts")
+        return None
     best = best_way(members, uses_nccl=uses_nccl)
     if isinstance(best, Direct):
         return best.endpoints

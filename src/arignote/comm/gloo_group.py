@@ -1,4 +1,4 @@
-"""The Gloo communicator for process groups whose traffic is relayed through the master port."""
+"""The Gloo communicator for process groups whose traffic goes through the gate or the relay."""
 
 from __future__ import annotations
 

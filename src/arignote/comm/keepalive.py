@@ -15,11 +15,10 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain
-from pathlib import Path
 
 from arignote.base import outage
 from arignote.base.env_vars import HOSTS_VARIABLE
-from arignote.base.network import interface_addresses
+from arignote.base.network import duplicate, interface_addresses, tcp_sockets
 from arignote.comm.base import Communicator
 
 _TCP_INFO = struct.Struct("=2xBB52xI")
@@ -66,7 +65,7 @@ class Keepalive:
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, pause)
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _MOST_PROBES)
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-                self._connections.append((self._hosts[address], _view(os.dup(connection.fileno()))))
+                self._connections.append((self._hosts[address], duplicate(connection.fileno())))
 
     def __exit__(self, *_: object) -> None:
         while self._connections:
@@ -87,18 +86,7 @@ class Keepalive:
 
 def _tcp_connections() -> Iterator[tuple[str, socket.socket]]:
     """Yield the remote address and socket of each open TCP connection of this process."""
-    for link in Path("/proc/self/fd").glob("*"):
-        # Other threads may close a descriptor, and a socket may have no peer.
+    for connection in tcp_sockets():
+        # A socket may have no peer.
         with suppress(OSError):
-            if not link.is_socket():
-                continue
-            with _view(os.dup(int(link.name))) as connection:
-                if connection.proto == socket.IPPROTO_TCP:
-                    address = connection.getpeername()[0]
-                    yield address.removeprefix("::ffff:").partition("%")[0], connection
-
-
-def _view(descriptor: int) -> socket.socket:
-    # With SOCK_NONBLOCK, Python leaves the blocking mode alone even if the script has set a default
-    # timeout. The mode is shared with the descriptor's owner.
-    return socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
+            yield connection.getpeername()[0].removeprefix("::ffff:").partition("%")[0], connection

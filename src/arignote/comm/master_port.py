@@ -23,14 +23,13 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from arignote.base import wording
-from arignote.base.env_vars import ADMITTED_VARIABLE, CONNECT_VARIABLE
+from arignote.base.env_vars import CONNECT_VARIABLE
 from arignote.base.errors import UserError
 from arignote.base.internals import rendezvous as internals
 from arignote.base.internals.patches import Patch
 from arignote.base.lazy import LazyModule
 from arignote.comm import waiting
-from arignote.comm.connect_mode import AUTO, DIRECT, TUNNEL, mode, tunnel_recipe, way_to
+from arignote.comm.connect_mode import AUTO, DIRECT, GATE, TUNNEL, mode, tunnel_recipe, way_to
 from arignote.comm.relay import greeting, server
 from arignote.comm.relay.child import Child
 
@@ -258,13 +257,11 @@ def _serve(
 ) -> None:
     port = given.get("port", 0)
     relay = next((one for one in _own_relays.values() if one.port == port), None)
-    # Remove the list of allowed addresses, so that the workers do not inherit it.
-    admitted = os.environ.pop(ADMITTED_VARIABLE, "")
     if relay is not None:
         # Stores in one process may share a server, as they do in PyTorch's RPC.
         original(store, **given | {"host_name": _LOOPBACK, "port": relay.store_port})
         _own_relays[store] = relay
-    elif wants_relay and mode() != DIRECT and (started := _start_relay(port, admitted)):
+    elif wants_relay and mode() not in (DIRECT, GATE) and (started := _start_relay(port)):
         relay, listener = started
         original(store, **given | _served_by(listener))
         _own_relays[store] = relay
@@ -276,13 +273,9 @@ def _serve(
         original(store, **given | {"host_name": _LOOPBACK})
     else:
         original(store, **given)
-        if admitted:
-            waiting.say(
-                f"{server.ABOUT_PORT}is not protected by a relay, so {wording.open_to_all(port)}"
-            )
 
 
-def _start_relay(port: int, admitted: str) -> tuple[_OwnRelay, socket.socket] | None:
+def _start_relay(port: int) -> tuple[_OwnRelay, socket.socket] | None:
     """Start the relay, and return it with a listening socket for the store behind it.
 
     Return None if PyTorch does not support this, or if the relay fails to start in `auto` mode.
@@ -295,7 +288,7 @@ def _start_relay(port: int, admitted: str) -> tuple[_OwnRelay, socket.socket] | 
             child = Child(server.__name__)
             inner = _listen(_LOOPBACK, 0)
             relay = _OwnRelay(port, inner.getsockname()[1])
-            child.give(f"{relay.store_port} {admitted}", listeners)
+            child.give(str(relay.store_port), listeners)
     except (OSError, dist.DistNetworkError):
         if mode() == AUTO:
             return None

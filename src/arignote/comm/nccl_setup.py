@@ -29,7 +29,6 @@ _MOST_INTERFACES = 16
 _SKIPS_IDLE_SINCE = (2, 28)
 """Older NCCL versions also select interfaces that are not running (NVIDIA/nccl#1798)."""
 _INFINIBAND = Path("/dev/infiniband")
-_CARDS = Path("/sys/class/infiniband")
 _VERBS = "libibverbs.so.1"
 
 _trials: dict[str, dict[Endpoint, str]] = {}
@@ -248,8 +247,7 @@ def _takes_card() -> bool:
         return False
     with suppress(OSError):
         # A container sees the host's adapters in /sys even if it cannot use them.
-        states = _CARDS.glob("*/ports/*/state") if _INFINIBAND.exists() else ()
-        if any("ACTIVE" in one.read_text().split() for one in states):
+        if _INFINIBAND.exists() and network.has_active_adapter():
             ctypes.CDLL(_VERBS)
             return True
     return False

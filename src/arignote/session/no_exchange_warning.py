@@ -93,7 +93,7 @@ def _after_step(*_: object) -> None:
         control.mark(control.STEPPED)
     _had_other_group = _had_other_group or _other_group() is not None
     # A script that calls Arignote itself may have a rule with rare exchanges.
-    if _has_looked or _has_joined or "ARIGNOTE_JOINED" in os.environ:
+    if _has_looked or _calls_arignote():
         return
     _first_step = _first_step or time.monotonic()
     may_wait = _had_other_group and time.monotonic() < _first_step + _SECONDS_WITH_GROUP
@@ -101,6 +101,11 @@ def _after_step(*_: object) -> None:
         _has_looked = True
         if _is_alone() and not of_process.has_warned:
             _say()
+
+
+def _calls_arignote() -> bool:
+    """Return whether the script has joined the run itself, and not through a forwarded group."""
+    return of_process.rank is None and (_has_joined or "ARIGNOTE_JOINED" in os.environ)
 
 
 def _at_end() -> None:
@@ -120,7 +125,7 @@ def _is_alone() -> bool:
 def _say() -> None:
     global _said
     of_process.has_warned = True
-    if _has_joined or "ARIGNOTE_JOINED" in os.environ:
+    if _calls_arignote():
         _said = wording.NOT_ATTACHED
     _said = _said or (wording.NO_WRAPPER if _had_other_group else why_no_group())
     sys.stderr.write(on_own_line(f"arignote: {wording.alone(_said)}\n"))
@@ -135,7 +140,9 @@ def _may_have_used_torch() -> bool:
 
     dist: Any = torch.distributed
     try:
-        return bool(dist.get_pg_count() > 1 or internals.collectives_so_far(group))
+        # Creating a forwarded group takes one barrier.
+        ours = int(of_process.rank is not None)
+        return bool(dist.get_pg_count() > 1 or internals.collectives_so_far(group) > ours)
     except (AttributeError, RuntimeError):
         return True
 

@@ -58,7 +58,7 @@ def verdict(record: Record, loads: int = 0) -> Verdict:
         return "unseen updates"
     if record.is_taken_over or (record.has_exchanged and not record.needs_wrapper):
         return "ran"
-    if record.rank is not None and not record.has_wrapper:
+    if record.needs_wrapper and record.rank is not None and not record.has_wrapper:
         return "no wrapper"
     # An evaluation may need gradients too, as for saliency maps, but changes no weight.
     if record.passes or not record.steps:

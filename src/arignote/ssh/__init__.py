@@ -7,7 +7,8 @@
    is a helper process that carries out the launcher's requests.
 2. `folders.py` uses `files/` to copy the working directory and the paths that `outside/` selects,
    and `sync/` to keep these mirrors (the remote hosts' cached copies) up to date.
-3. `tunnels.py` tests whether the workers can connect directly, and otherwise opens ssh tunnels.
+3. `routes.py` starts a TLS proxy, the gate (`comm/gate`), on each host. If two gates cannot reach
+   each other, it opens an ssh tunnel (`tunnels.py`).
 4. `start.py` starts torchrun on each host. In the workers, `worker_entry.py` installs Arignote.
    `attempt.py` supervises the workers, using `output.py`, `marks.py` and `keyboard.py`.
 5. After a failure, `cause.py` finds the root cause and `advice.py` suggests a fix. `run.py` may

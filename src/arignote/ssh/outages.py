@@ -153,7 +153,6 @@ class Outages:
         self.patience_seconds = self._limit + PAUSE_SECONDS
         self._asked, self._say = asked, say
         self._watches: dict[str, Watch] = {}
-        self._silent_at = -math.inf
         self._is_over = threading.Event()
         self._lock = threading.Lock()
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -173,10 +172,6 @@ class Outages:
             self._watches[connection.tag] = Watch(connection, self._limit, probe, self._say)
             if self._thread.ident is None:
                 self._thread.start()
-
-    def has_lately_seen_one(self) -> bool:
-        """Return whether a recent outage could explain why the workers' connections are silent."""
-        return time.monotonic() < self._silent_at + SILENT_SECONDS + PAUSE_SECONDS
 
     def close(self) -> None:
         """Stop the monitoring thread and cancel any probe logins."""
@@ -204,8 +199,6 @@ class Outages:
         most = CTRL_C_SECONDS if signal.SIGINT in self._asked else most
         for tag, watch in list(self._watches.items()):
             if watch.connection.is_open:
-                watch.look(seconds := watch.connection.channel.silent_seconds, most)
-                if seconds >= _PROBE_SECONDS:
-                    self._silent_at = time.monotonic()
+                watch.look(watch.connection.channel.silent_seconds, most)
             else:
                 self._watches.pop(tag).close()

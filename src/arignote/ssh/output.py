@@ -5,12 +5,9 @@ from __future__ import annotations
 import os
 import re
 from collections import defaultdict
-from collections.abc import Callable
 
 from arignote.base import own_stderr
 from arignote.base.failure import has_lost_peer
-from arignote.comm.relay.forwarder import LOST_RELAY_ADVICE
-from arignote.comm.relay.server import ABOUT_PORT, HEARS_AGAIN, HEARS_NOTHING
 from arignote.ssh.console import Console, Terminal
 from arignote.ssh.folders import Folders
 from arignote.ssh.protocol.events import Printed
@@ -19,7 +16,6 @@ from arignote.ssh.tracebacks import crashes_in, error_in
 _LAST_BYTES = 1 << 15
 _ERROR_BYTES = 8192
 _LOG_CHARACTERS = 100_000
-_LOST_RELAY = re.compile(rf"arignote: .*{re.escape(LOST_RELAY_ADVICE)}\r?\n".encode())
 _NO_NAME = re.compile(rb"\[W[^\n]*\[c10d\] The hostname of the client socket cannot be [^\n]*\n")
 """Matches a harmless torch warning about a failed reverse DNS lookup of ::ffff:127.0.0.1."""
 _COPY = own_stderr.PREFIX.encode()
@@ -27,25 +23,15 @@ _COPIED_LINE = re.compile(rb"^.*%b.*\n?" % re.escape(_COPY), re.MULTILINE)
 
 
 class Output:
-    """Forwards the workers' output to the console and extracts error messages from it.
+    """Forwards the workers' output to the console and extracts error messages from it."""
 
-    Args:
-        has_outage: returns whether the launcher has recently seen a network outage.
-
-    Attributes:
-        is_stopping: whether the launcher has started to stop the workers.
-    """
-
-    def __init__(self, folders: Folders, console: Console, has_outage: Callable[[], bool]) -> None:
-        self._folders, self._console, self._has_outage = folders, console, has_outage
-        self._silences = 0
-        """The number of ongoing relay outages that we have reported to the user."""
+    def __init__(self, folders: Folders, console: Console) -> None:
+        self._folders, self._console = folders, console
         self._is_merged = bool(Terminal.find().merged)
         self._logs: dict[str, str] = defaultdict(str)
         self._last_words: dict[int, bytes] = defaultdict(bytes)
         self._errors: dict[str, bytes] = defaultdict(bytes)
         self._unfinished: dict[tuple[int, int], bytes] = defaultdict(bytes)
-        self.is_stopping = False
 
     def show(self, host: str, printed: Printed) -> None:
         """Filter a worker's output and print it to the console."""
@@ -56,9 +42,6 @@ class Output:
         data = _COPIED_LINE.sub(b"", data)
         # Drop the rank from our messages, since the console adds it (except for worker 0).
         data = _NO_NAME.sub(b"", data).replace(b"arignote: worker %d: " % rank, b"arignote: ")
-        if self.is_stopping:
-            # We kill the relay ourselves, and a forwarder may outlive it for a moment.
-            data = _LOST_RELAY.sub(b"", data)
         if descriptor == 2:
             self._errors[host] = (self._errors[host] + data)[-_ERROR_BYTES:]
         local = data.replace(os.fsencode(self._folders.paths[host]), bytes(self._folders.root))
@@ -70,7 +53,7 @@ class Output:
     def log(self, host: str, text: str) -> None:
         """Record torchrun's log output, and show the messages that are relevant to the user."""
         self._logs[host] = (self._logs[host] + text)[-_LOG_CHARACTERS:]
-        # After a crash in a thread or in the relay, torchrun may go on waiting for minutes.
+        # After a crash in a thread, torchrun may go on waiting for minutes.
         whole_lines = self._logs[host].rpartition("\n")[0]
         self._console.show_crashes(host, crashes_in(whole_lines).values())
         for line in text.splitlines():
@@ -78,23 +61,6 @@ class Output:
                 self._console.say(
                     f"{host} is still waiting for torchrun to start on the other hosts"
                 )
-            elif line.startswith(f"arignote: {ABOUT_PORT}") and self._is_news(line):
-                self._console.say(line.removeprefix("arignote: "))
-
-    def _is_news(self, line: str) -> bool:
-        """Return whether to show a message from the process that relays the workers' traffic.
-
-        Messages about a network outage are skipped if the launcher has noticed the outage itself.
-        """
-        if HEARS_NOTHING in line:
-            if self._has_outage():
-                return False
-            self._silences += 1
-        elif HEARS_AGAIN in line:
-            if not self._silences:
-                return False
-            self._silences -= 1
-        return True
 
     def error_of_worker(self, rank: int) -> str:
         """Return the last error message that a worker printed, or an empty string."""

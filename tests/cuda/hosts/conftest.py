@@ -27,17 +27,19 @@ class Hosts:
         for program in Path(__file__).with_name("programs").glob("*.py"):
             shutil.copy(program, self.project)
 
-    def python(self, words, *, gpus=1, way="directly", rate="1gbit", variables="", code=0):
+    def python(self, words, *, gpus=1, way="over TLS", rate="1gbit", variables="", code=0):
         """Return the output of a Python on the first host, which must end with `code`."""
         export = f"export PYTORCH_STAND_IN_GPUS={gpus} PYTORCH_STAND_IN_INTERFACE=eth0 {variables}"
         # The agent on b counts the GPUs before it gets any variable from the launcher.
         lines = [export, f"echo {shlex.quote(export)} >> $TOP/disk1/.bashrc"]
         if way == "directly":
+            lines.append("export ARIGNOTE_CONNECT=direct")
+        if "tunnel" not in way:
             lines.append("for n in 0 1; do $ON h$n nft flush ruleset; done")
         self._lab("\n".join([*lines, f"note run {PYTHON} {words}"]), "", rate=rate)
         return self._lab.log("run", code)
 
-    def run(self, words, *, names="localhost,b", way="directly", **machines):
+    def run(self, words, *, names="localhost,b", way="over TLS", **machines):
         """Return the output of `arignote run` on both hosts."""
         output = self.python(f"-m arignote run --hosts {names} {words}", way=way, **machines)
         assert f"The workers connect {way}" in output, output

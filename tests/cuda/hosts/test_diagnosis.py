@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.cold]
 
 
 @pytest.mark.parametrize(
-    ("gpus", "way", "rule"), [(1, "ssh tunnel", "trickle"), (2, "directly", "bsp/trickle")]
+    ("gpus", "way", "rule"), [(1, "over TLS", "trickle"), (2, "directly", "bsp/trickle")]
 )
 def test_doctor_trains(hosts, gpus, way, rule):
     words = "-m arignote doctor --train --hosts localhost,b --json"
@@ -40,8 +40,8 @@ def test_nccl_is_examined_under_each_of_its_names(backend):
 def test_a_wrong_interface_is_named_before_nccl_connects(hosts):
     """The script passes no `device_id`, and torch still connects in `init_process_group`."""
     (hosts.project / "ours.json").write_text('[{"loop": "ddp"}]')
-    variables = "ARIGNOTE_CONNECT=direct NCCL_SOCKET_IFNAME=lo"
-    output = hosts.run("--rule qsgd cases.py ours", variables=variables, code=1)
+    variables = "NCCL_SOCKET_IFNAME=lo"
+    output = hosts.run("--rule qsgd cases.py ours", variables=variables, way="directly", code=1)
     assert "init_process_group may fail or hang, because NCCL uses lo on" in output
 
 
@@ -59,10 +59,13 @@ for step in range(1000):
 """
 
 
-@pytest.mark.parametrize(("habit", "advice"), [("", "--shares 2,1"), ("global", "LOCAL_RANK")])
-def test_a_failure_on_b_ends_with_its_remedy_and_hides_the_stack_of_nccl(hosts, habit, advice):
+@pytest.mark.parametrize(
+    ("habit", "advice", "way"),
+    [("", "--shares 2,1", "directly"), ("global", "LOCAL_RANK", "over TLS")],
+)
+def test_a_failure_on_b_ends_with_its_remedy_and_hides_the_stack_of_nccl(hosts, habit, advice, way):
     (hosts.project / "fails.py").write_text(FAILS_ON_B)
-    output = hosts.run(f"--rule qsgd:bits=32 fails.py {habit}", code=1)
+    output = hosts.run(f"--rule qsgd:bits=32 fails.py {habit}", way=way, code=1)
     assert advice in output.splitlines()[-1] and "frame #" not in output, output
 
 
@@ -84,12 +87,12 @@ ENDS = {
 }
 
 
-@pytest.mark.parametrize("rule", ["", "--rule auto"])
+@pytest.mark.parametrize(("rule", "way"), [("", "directly"), ("--rule auto", "over TLS")])
 @pytest.mark.parametrize("cause", ENDS)
-def test_the_cause_on_b_is_the_only_error(hosts, cause, rule):
+def test_the_cause_on_b_is_the_only_error(hosts, cause, rule, way):
     (hosts.project / "ends.py").write_text(ENDS_ON_B)
     code = 3 if "code 3" in cause else 1
-    output = hosts.run(f"{rule} ends.py '{ENDS[cause]}'", code=code)
+    output = hosts.run(f"{rule} ends.py '{ENDS[cause]}'", way=way, code=code)
     assert cause in output and not re.search(r"frame #|\[rank0\]|NCCL", output), output
 
 
@@ -110,9 +113,10 @@ dist.destroy_process_group()
 """
 
 
-def test_an_early_stop_of_one_worker_is_named_after_the_error_of_nccl(hosts):
+@pytest.mark.parametrize("way", ["over TLS", "directly"])
+def test_an_early_stop_of_one_worker_is_named_after_the_error_of_the_backend(hosts, way):
     (hosts.project / "stops.py").write_text(STOPS_ALONE)
-    output = hosts.run("--rule qsgd:bits=8 stops.py", code=1)
+    output = hosts.run("--rule qsgd:bits=8 stops.py", way=way, code=1)
     assert "has probably left its training loop" in output.splitlines()[-1], output
 
 
@@ -134,5 +138,5 @@ dist.destroy_process_group()
 
 def test_nccl_waits_30_minutes_unless_the_script_names_a_timeout(hosts):
     (hosts.project / "prints.py").write_text(PRINTS_TIMEOUTS)
-    output = hosts.run("--rule qsgd:bits=8 prints.py")
+    output = hosts.run("--rule qsgd:bits=8 prints.py", way="directly")
     assert "timeouts [1800, 1800, 99]" in output and "_timeout was specified" not in output

@@ -46,7 +46,7 @@ def test_a_missing_wait_would_show(hosts):
         assert_like_one_process(cases, found)
 
 
-@pytest.mark.parametrize(("gpus", "way"), [(1, "directly"), (2, "directly"), (2, TUNNEL)])
+@pytest.mark.parametrize(("gpus", "way"), [(1, "over TLS"), (2, "over TLS"), (2, "directly")])
 def test_qsgd(hosts, gpus, way):
     cases = [
         *cases_of(FRAMEWORKS, "qsgd:bits=32"),
@@ -60,7 +60,7 @@ def test_qsgd(hosts, gpus, way):
     assert found[0][0]["backend"] == "nccl"
 
 
-@pytest.mark.parametrize(("gpus", "way"), [(1, TUNNEL), (2, "directly")])
+@pytest.mark.parametrize(("gpus", "way"), [(1, "directly"), (2, "over TLS")])
 def test_bsp_and_trickle(hosts, gpus, way):
     exact = cases_of([*DDP, *FSDP, "fsdp_of_two_dtypes"], "bsp")
     rule = "trickle:one_in=3,delay=1" if gpus == 1 else "bsp/trickle:one_in=3,delay=1"
@@ -78,9 +78,9 @@ def test_bsp_and_trickle(hosts, gpus, way):
 @pytest.mark.parametrize(
     ("gpus", "way", "loops"),
     [
-        (1, "directly", "lightning accelerate ddp_fp16"),
+        (1, "over TLS", "lightning accelerate ddp_fp16"),
         # Under FSDP, a process hands over only once.
-        (1, "directly", "fsdp_offloaded"),
+        (1, "over TLS", "fsdp_offloaded"),
         (2, TUNNEL, "fsdp"),
     ],
 )
@@ -93,7 +93,7 @@ def test_auto_hands_over(hosts, gpus, way, loops):
         assert_hosts_learn_from_each_other(case, results)
 
 
-@pytest.mark.parametrize(("way", "batches"), [("directly", [6, 6, 2, 2]), (TUNNEL, [12, 4])])
+@pytest.mark.parametrize(("way", "batches"), [("over TLS", [6, 6, 2, 2]), (TUNNEL, [12, 4])])
 def test_shares(hosts, way, batches):
     cases = cases_of([*FRAMEWORKS, "ddp", "ddp_fp16"])
     options = f"--rule qsgd:bits=32 --shares {','.join(map(str, batches))}"

@@ -32,11 +32,12 @@ for _ in range(40):
 """
 
 
-def test_32_bits_end_with_the_bits_of_plain_ddp_over_nccl(hosts):
+@pytest.mark.parametrize("way", ["over TLS", pytest.param("directly", marks=pytest.mark.slow)])
+def test_32_bits_end_with_the_bits_of_plain_ddp_over_nccl(hosts, way):
     cases = [{"loop": loop} for loop in ("ddp", "ddp_fp16", "ddp_bf16", "ddp_accumulating")]
     plain = hosts.train_without_us(cases)
     late = [case | {"delay_ms": 1} for case in [*cases, {"loop": "fsdp_overlapping"}]]
-    output, (*ours, sharded) = hosts.train("--rule qsgd:bits=32", late)
+    output, (*ours, sharded) = hosts.train("--rule qsgd:bits=32", late, way=way)
     assert "sending the gradients of DDP(Net) uncompressed" in output
     assert ours == plain
     for result in (*ours[0], *sharded):

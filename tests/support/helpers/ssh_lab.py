@@ -17,7 +17,7 @@ ARIGNOTE = f"{shlex.quote(sys.executable)} -m arignote"
 MPIS = {"openmpi": f"{sys.prefix}/bin/mpirun", "mpich": f"{sys.prefix}/mpich/bin/mpiexec"}
 PLAIN = (Path(__file__).parents[2] / "drop_in/ddp/user_scripts/far_apart.py").read_text()
 _LOOKS = round(WAIT_SECONDS / 0.2)
-LEFT = "grep -lsE 'arignote.ss[h]|wrapper.p[y]|train.p[y]|comm.rela[y]|doctor.prob[e]|BatchMod[e]' /proc/[0-9]*/cmdline"  # noqa: E501
+LEFT = "grep -lsE 'arignote.ss[h]|wrapper.p[y]|train.p[y]|comm.rela[y]|comm.gat[e]|doctor.prob[e]|BatchMod[e]' /proc/[0-9]*/cmdline"  # noqa: E501
 
 
 def require_ssh():

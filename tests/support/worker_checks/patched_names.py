@@ -16,13 +16,14 @@ ZERO = "deepspeed.runtime.zero"
 PLACES = {
     "torch": [
         *("torch.autograd", C10D, f"{DIST}.utils", f"{DIST}.launcher.api", f"{DIST}.fsdp"),
-        *(f"{DIST}.tensor._api", f"{DIST}.tensor.experimental"),
+        *(f"{DIST}.rpc", f"{DIST}.tensor._api", f"{DIST}.tensor.experimental"),
         *(f"{DIST}.checkpoint{name}" for name in ("", ".default_planner", ".state_dict_saver")),
     ],
     "torch._register_comm_hook": [DIST],
     "Optimizer": ["torch.optim:Optimizer"],
     "GradScaler": ["torch.amp:GradScaler"],
-    **{name: [f"{DIST}:{name}"] for name in ("TCPStore", "ProcessGroupGloo", "Work", "Reducer")},
+    **{name: [f"{DIST}:{name}"] for name in ("TCPStore", "Work", "Reducer")},
+    **{name: [f"{DIST}:{name}"] for name in ("ProcessGroup", "ProcessGroupGloo")},
     "*Rendezvous*": [f"{DIST}.elastic.rendezvous.dynamic_rendezvous:DynamicRendezvousHandler"],
     "DistributedDataParallel": ["torch.nn.parallel:DistributedDataParallel"],
     "*DataLoaderIter": ["torch.utils.data.dataloader:_SingleProcessDataLoaderIter"],

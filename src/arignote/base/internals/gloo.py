@@ -7,6 +7,7 @@ peers. In each pair, the worker with the higher address connects. Importing this
 from __future__ import annotations
 
 import functools
+import importlib
 import inspect
 import re
 import socket
@@ -20,6 +21,7 @@ import torch
 
 from arignote.base.internals.assumptions import assumption
 from arignote.base.internals.patches import Patch
+from arignote.base.internals.rendezvous import patch_if_there
 
 Place = tuple[str, int]
 Redirect = Callable[[Place, Place], int]
@@ -40,19 +42,19 @@ class _RedirectingStore(_dist.Store):  # type: ignore[misc]
         super().__init__()
         self._store = store
         self._redirect = functools.cache(redirect)
-        self._own: Place | None = None
+        self.own: Place | None = None
 
     def set(self, key: str, value: bytes) -> None:
         if found := _SOCKADDR.search(value):
-            self._own = _place(found)
+            self.own = _place(found)
         self._store.set(key, value)
 
     def get(self, key: str) -> bytes:
         value: bytes = self._store.get(key)
         found = _SOCKADDR.search(value)
-        if found is None or self._own is None:
+        if found is None or self.own is None:
             return value
-        port = self._redirect(self._own, _place(found))
+        port = self._redirect(self.own, _place(found))
         return value[: found.start(1)] + port.to_bytes(2, "big") + value[found.end(1) :]
 
     def wait(self, *arguments: Any) -> None:
@@ -83,13 +85,25 @@ def _on_loopback(address: str, redirect: Redirect, given: dict[str, Any]) -> tup
     return store, given["rank"], given["size"], options
 
 
-def patch_of_gloo(address: str, redirect: Redirect) -> Patch:
-    """Return a patch that binds new gloo groups to `address` and applies `redirect` to peers."""
+def patch_of_gloo(
+    address: str, redirect: Redirect, connected: Callable[[Place], None] = lambda _: None
+) -> Patch:
+    """Return a patch that binds new gloo groups to `address` and applies `redirect` to peers.
+
+    Args:
+        connected: called with the group's listening address, before the group is used.
+    """
 
     def wrap(original: Callable[..., None]) -> Callable[..., None]:
         def construct(group: Any, *arguments: Any, **options: Any) -> None:
             given = dict(zip(("store", "rank", "size", "timeout"), arguments, strict=False))
-            original(group, *_on_loopback(address, redirect, given | options))
+            if isinstance(given.get("store"), _RedirectingStore):
+                original(group, *arguments, **options)  # The check below has its own addresses.
+                return
+            store, *others = _on_loopback(address, redirect, given | options)
+            original(group, store, *others)
+            if store.own is not None:
+                connected(store.own)
             # A connection to the forwarder succeeds before the peer has accepted it. If this worker
             # then closed the group, gloo would report a crash on the peer that is still connecting.
             group.barrier(_dist.BarrierOptions()).wait()
@@ -97,6 +111,16 @@ def patch_of_gloo(address: str, redirect: Redirect) -> Patch:
         return construct
 
     return Patch(lambda: _dist.ProcessGroupGloo, "__init__", wrap)
+
+
+def patches_of_native_split(around: Callable[..., Any]) -> list[Patch]:
+    """Return patches that route the C++ part of `split_group` through `around(original, ...)`."""
+    return patch_if_there(_dist.ProcessGroup, "split_group", around)
+
+
+def patches_of_rpc(around: Callable[..., Any]) -> list[Patch]:
+    """Return patches that route `init_rpc` through `around(original, ...)`."""
+    return patch_if_there(importlib.import_module("torch.distributed.rpc"), "init_rpc", around)
 
 
 def patch_of_new_group(around: Callable[[Callable[..., Any], dict[str, Any]], Any]) -> Patch:

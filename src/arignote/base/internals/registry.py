@@ -22,8 +22,9 @@ REASONS: dict[str, dict[str, str]] = {
         "Optimizer": "__init__",
         "GradScaler": "_maybe_opt_step",
     },
-    "Connect the script's process groups, through a single port if necessary": {
-        "torch": "init_process_group _get_pg_default_device _new_group_with_tag",
+    "Connect the script's process groups, through TLS or a single port if necessary": {
+        "torch": "init_process_group _get_pg_default_device _new_group_with_tag init_rpc",
+        "ProcessGroup": "split_group",
         "TCPStore": "__init__",
         "ProcessGroupGloo": "__init__",
         "*Rendezvous*": "next_rendezvous",

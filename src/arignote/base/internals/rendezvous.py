@@ -50,7 +50,7 @@ def patches_of_meshes() -> list[Patch]:
     def call(_: Any, *arguments: Any, **options: Any) -> None:
         _dist.init_process_group(*arguments, **options)
 
-    return _patch_if_there(_dist.device_mesh, "init_process_group", call)
+    return patch_if_there(_dist.device_mesh, "init_process_group", call)
 
 
 def patches_of_default_device(choose: Callable[[], Any]) -> list[Patch]:
@@ -60,7 +60,7 @@ def patches_of_default_device(choose: Callable[[], Any]) -> list[Patch]:
         is_default = _dist.is_initialized() and group in (None, _dist.group.WORLD)
         return (is_default and choose()) or original(group)
 
-    return _patch_if_there(_dist.distributed_c10d, "_get_pg_default_device", device_of)
+    return patch_if_there(_dist.distributed_c10d, "_get_pg_default_device", device_of)
 
 
 def patches_of_default_timeout(least: Callable[[], timedelta]) -> list[Patch]:
@@ -78,8 +78,8 @@ def patches_of_default_timeout(least: Callable[[], timedelta]) -> list[Patch]:
         return original(*arguments, **options)
 
     return [
-        *_patch_if_there(_dist.distributed_c10d, "_get_default_timeout", timeout_of),
-        *_patch_if_there(_dist.distributed_c10d, "_new_process_group_helper", create),
+        *patch_if_there(_dist.distributed_c10d, "_get_default_timeout", timeout_of),
+        *patch_if_there(_dist.distributed_c10d, "_new_process_group_helper", create),
     ]
 
 
@@ -127,9 +127,7 @@ def patches_of_split(around: Callable[[Callable[[], Any], Split], Any]) -> list[
         return around(functools.partial(original, *arguments, **options), split)
 
     modules = torch.distributed, _dist.distributed_c10d
-    return [
-        one for module in modules for one in _patch_if_there(module, "split_group", split_group)
-    ]
+    return [one for module in modules for one in patch_if_there(module, "split_group", split_group)]
 
 
 def new_named_group(name: str, ranks: list[int], **options: Any) -> Any:
@@ -147,7 +145,8 @@ def new_named_group(name: str, ranks: list[int], **options: Any) -> Any:
         naming.remove()
 
 
-def _patch_if_there(module: Any, name: str, around: Callable[..., Any]) -> list[Patch]:
+def patch_if_there(module: Any, name: str, around: Callable[..., Any]) -> list[Patch]:
+    """Return a patch that calls `around(original, ...)`, or none if this torch has no `name`."""
     if name not in vars(module):
         return []
     return [Patch(lambda: module, name, functools.partial(_wrap, around))]

@@ -11,5 +11,5 @@ relay, so they also work from behind NAT.
 
 The relay and the forwarders are separate processes (`child.py`), so they do not compete for a
 worker's GIL and can deliver its last bytes after it exits. They import only the standard library.
-The relay can reject connections by address, but it does not encrypt traffic.
+The relay serves users who start torchrun themselves. It neither authenticates nor encrypts.
 """

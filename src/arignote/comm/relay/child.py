@@ -1,4 +1,4 @@
-"""Run the relay or a forwarder in a child process that exits once its parent exits or crashes."""
+"""Run the relay, a forwarder or a gate in a child process that exits together with its parent."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _MOST_SOCKETS = 2
 
 
 class Child:
-    """A child process that runs the `main` function of the relay or forwarder module.
+    """A child process that runs the `main` function of a module.
 
     Raises:
         OSError: the process cannot be started.

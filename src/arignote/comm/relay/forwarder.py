@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import errno
 import json
 import os
 import socket
-import time
 from contextlib import suppress
 from weakref import WeakSet
 
 from arignote.comm.relay.child import Child, Parent
 from arignote.comm.relay.greeting import Greeting, dial
 from arignote.comm.relay.streams import (
-    HAS_LAUNCHER,
     NOTICE_SECONDS,
     Streams,
     end_with_parent,
@@ -23,11 +20,10 @@ from arignote.comm.relay.streams import (
 )
 
 _DIAL_SECONDS = 60.0
-LOST_RELAY_ADVICE = (
+_LOST_RELAY_ADVICE = (
     "Check the network connection and make sure that the first host is up, then start the run "
     "again."
 )
-_UNREACHABLE = errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT
 
 
 class Forwarder:
@@ -45,10 +41,7 @@ class Forwarder:
         self._relay, self._seconds = relay, max(seconds, _DIAL_SECONDS)
         self._name = os.urandom(16).hex()
         self.child = Child(__name__)
-        heartbeat = self._dial(
-            Greeting(self._name, "", host, float(seconds)),
-            self._seconds if HAS_LAUNCHER else _DIAL_SECONDS,
-        )
+        heartbeat = dial(relay, Greeting(self._name, "", host, float(seconds)), _DIAL_SECONDS)
         self.child.give(json.dumps([way if host else "", seconds]), [heartbeat])
 
     def forward(self, local: socket.socket, pair: str) -> None:
@@ -57,25 +50,8 @@ class Forwarder:
         If `local` is a listening socket, its first incoming connection is forwarded.
         """
         with local:
-            remote = self._dial(Greeting(self._name, pair), self._seconds)
+            remote = dial(self._relay, Greeting(self._name, pair), self._seconds)
             self.child.give(pair, [local, remote])
-
-    def _dial(self, greeting: Greeting, seconds: float) -> socket.socket:
-        """Connect to the relay, retrying during a network outage if the ssh launcher is in use.
-
-        The launcher has already tested the route, so an unreachable relay means an outage.
-        """
-        deadline = time.monotonic() + seconds
-        while True:
-            try:
-                return dial(self._relay, greeting, seconds)
-            except OSError as error:
-                if (
-                    not (HAS_LAUNCHER and error.errno in _UNREACHABLE)
-                    or time.monotonic() > deadline
-                ):
-                    raise
-            time.sleep(1)
 
 
 def main() -> None:
@@ -89,12 +65,12 @@ def main() -> None:
                 f"has not responded for {NOTICE_SECONDS:g} s; waiting up to {seconds:g} s for it "
                 "to recover"
             )
-            if way and not HAS_LAUNCHER:
+            if way:
                 say(f"{way} {silence if is_silent else 'is back'}")
 
         problem = streams.beat(heartbeat, seconds, notify)
         if problem and way:
-            say(f"{way} {problem}. {LOST_RELAY_ADVICE}")
+            say(f"{way} {problem}. {_LOST_RELAY_ADVICE}")
         if problem:
             shut_down(remote_ends)
 

@@ -6,9 +6,7 @@ import selectors
 import socket
 import threading
 import time
-from collections.abc import Collection
 from contextlib import suppress
-from ipaddress import IPv4Address, IPv6Address, ip_address
 from weakref import WeakSet
 
 from arignote.comm.relay import greeting
@@ -20,25 +18,14 @@ ADMIT_SECONDS = 60.0
 before it sends anything, which takes several timeouts if DNS does not respond."""
 MOST_UNKNOWN = 256
 """The maximum number of unidentified connections. Beyond this, the oldest is dropped."""
-ABOUT_PORT = "the master port "
-"""The launcher displays the messages from torchrun and its relay that start with this text."""
-HEARS_NOTHING, HEARS_AGAIN = "has received nothing from", "is again receiving data from"
-_MOST_NAMED = 3
-"""The maximum number of rejected addresses to warn about."""
 _RETRY_SECONDS = 0.1
 
 
 class Relay:
-    """Accepts connections on the master port, and proxies each to the store or another worker.
+    """Accepts connections on the master port, and proxies each to the store or another worker."""
 
-    Args:
-        admitted: the addresses that may connect besides loopback. If empty, any address may.
-    """
-
-    def __init__(self, streams: Streams, store_port: int, admitted: Collection[str] = ()) -> None:
+    def __init__(self, streams: Streams, store_port: int) -> None:
         self._streams = streams
-        self._admitted = set(map(_parse_address, admitted))
-        self._named: set[IPv4Address | IPv6Address] = set()
         self._store = "127.0.0.1", store_port
         self._lock = threading.Lock()
         self._unknown: list[socket.socket] = []
@@ -50,27 +37,10 @@ class Relay:
         """Accept connections until `listener` is shut down."""
         while listener.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
             try:
-                client, source = listener.accept()
-                if self._refuses(_parse_address(source[0])):
-                    client.close()
-                else:
-                    in_thread(self._admit, client)
+                in_thread(self._admit, listener.accept()[0])
             except (OSError, RuntimeError):
                 # The process has run out of file descriptors or threads.
                 time.sleep(_RETRY_SECONDS)
-
-    def _refuses(self, source: IPv4Address | IPv6Address) -> bool:
-        if not self._admitted or source.is_loopback or source in self._admitted:
-            return False
-        if source not in self._named and len(self._named) < _MOST_NAMED:
-            self._named.add(source)
-            # A host's address may change during a run, and its workers would then wait in vain.
-            say(
-                f"{ABOUT_PORT}rejected a connection from {source}, because no host had that "
-                "address when the run started. If the addresses of your hosts can change during a "
-                "run, connect them through a VPN."
-            )
-        return True
 
     def _admit(self, client: socket.socket) -> None:
         try:
@@ -147,11 +117,11 @@ class Relay:
         def notify(is_silent: bool) -> None:
             if said.host and is_silent:
                 say(
-                    f"{ABOUT_PORT}{HEARS_NOTHING} {said.host} for {NOTICE_SECONDS:g} s; waiting up "
-                    f"to {said.seconds:g} s for the connection to recover"
+                    f"the master port has received nothing from {said.host} for {NOTICE_SECONDS:g} "
+                    f"s; waiting up to {said.seconds:g} s for the connection to recover"
                 )
             elif said.host:
-                say(f"{ABOUT_PORT}{HEARS_AGAIN} {said.host}")
+                say(f"the master port is again receiving data from {said.host}")
 
         problem = self._streams.beat(client, said.seconds, notify)
         if problem and said.host:
@@ -167,12 +137,6 @@ class Relay:
             del self._workers[said.worker]
             for name in [name for name, one in self._waiting.items() if one in connections]:
                 self._waiting.pop(name).close()
-
-
-def _parse_address(text: str) -> IPv4Address | IPv6Address:
-    """Parse an IP address, converting IPv4-mapped IPv6 addresses to IPv4."""
-    address = ip_address(text.partition("%")[0])
-    return getattr(address, "ipv4_mapped", None) or address
 
 
 def _receive(client: socket.socket, so_far: bytes, deadline: float) -> bytes:
@@ -191,8 +155,7 @@ def main() -> None:
     streams = Streams(serves_others=True)
     listeners = []
     for text, sockets in parent.messages():
-        port, *admitted = text.split()
-        relay = Relay(streams, int(port), admitted)
+        relay = Relay(streams, int(text))
         listeners += sockets
         for listener in sockets:
             in_thread(relay.serve, listener)

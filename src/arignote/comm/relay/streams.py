@@ -1,8 +1,9 @@
-"""Socket copying, heartbeats and shutdown logic shared by the relay and the forwarders."""
+"""Socket copying, heartbeats and shutdown logic shared by the relay, forwarders and the gate."""
 
 from __future__ import annotations
 
 import fcntl
+import mmap
 import os
 import socket
 import struct
@@ -14,7 +15,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import NoReturn
 
-_BUFFER_BYTES = 1 << 18
+BUFFER_BYTES = 1 << 18
 _TCP_NOTSENT_LOWAT = 25
 """The value of this socket option on Linux. Conda's Python does not define the constant."""
 _KEEPALIVE_SECONDS = 60
@@ -31,8 +32,6 @@ _CLOSE_SECONDS = 0.5
 """How long the receiver of the last bytes gets to close its own side first."""
 _IDLE_SECONDS = 20.0
 """After its parent has exited, a process gives up if no data has moved for this long."""
-HAS_LAUNCHER = "ARIGNOTE_HOST_NAMES" in os.environ
-"""Whether the ssh launcher runs the workers. If so, it reports silent hosts and stops us."""
 _LOOK_SECONDS = 0.01
 _ONE_SECOND = struct.pack("ll", 1, 0)
 
@@ -67,7 +66,7 @@ def say(line: str) -> None:
 
 
 class Streams:
-    """Manages the proxied connections and heartbeats of a relay or forwarder process.
+    """Manages the proxied connections and heartbeats of a relay, forwarder or gate.
 
     Args:
         serves_others: whether workers other than this process's parent may need the connections.
@@ -77,7 +76,7 @@ class Streams:
         self._serves_others = serves_others
         self._joined: set[socket.socket] = set()
         self._heartbeats: set[socket.socket] = set()
-        self._active_at, self._idle_seconds = 0.0, _IDLE_SECONDS
+        self._active_at = 0.0
         self._has_parent_ended = False
 
     def join(self, one: socket.socket, other: socket.socket) -> None:
@@ -102,7 +101,8 @@ class Streams:
         source_ended: threading.Event,
         target_ended: threading.Event,
     ) -> None:
-        buffer = memoryview(bytearray(_BUFFER_BYTES))
+        # Unlike a bytearray, this takes no memory until the connection carries large messages.
+        buffer = memoryview(mmap.mmap(-1, BUFFER_BYTES))
         with suppress(OSError):
             while count := self._receive(source, buffer):
                 # Keep reading even if the target has closed. Closing with unread bytes would send a
@@ -137,9 +137,6 @@ class Streams:
             notify: called with True when a long silence has begun, and with False at its end.
         """
         self._heartbeats.add(connection)
-        if HAS_LAUNCHER:
-            # Keep delivering the last bytes of an exited worker through a network outage.
-            self._idle_seconds = max(self._idle_seconds, seconds)
         is_silent = False
         connection.settimeout(_BEAT_SECONDS)
         problem = "was lost"
@@ -173,7 +170,7 @@ class Streams:
                 connection.send(_GOODBYE)
         self._active_at = time.monotonic()
         time.sleep(_LOOK_SECONDS)
-        while self._joined and time.monotonic() - self._active_at < self._idle_seconds:
+        while self._joined and time.monotonic() - self._active_at < _IDLE_SECONDS:
             time.sleep(_LOOK_SECONDS)
         os._exit(0)
 
@@ -187,9 +184,9 @@ def _prepare(connection: socket.socket) -> None:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         # These limits keep the copies over loopback from running far ahead of the network. In
         # benchmarks/one_port.py, they raise the rate at 1 Gbit/s by about a tenth.
-        connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _BUFFER_BYTES)
+        connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, BUFFER_BYTES)
         if connection.getpeername()[0].removeprefix("::ffff:").startswith("127."):
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES // 2)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES // 2)
 
 
 def _unacknowledged_bytes(connection: socket.socket) -> int:

@@ -1,9 +1,9 @@
 """Make a group that uses Arignote's backend look like the group that the script asked for.
 
-Our backend replaces NCCL when all traffic goes through the master port (`forwarded_groups.py`), and
-any backend under MPI (`mpi_groups.py`). Many scripts accept only "gloo" or "nccl" from
-`get_backend`, so they get the name that they asked for. They may then call `split_group`, which
-torch rejects for our backend.
+Our backend replaces NCCL when the traffic is forwarded (`forwarded_groups.py`), and any backend
+under MPI (`mpi_groups.py`). Many scripts accept only "gloo" or "nccl" from `get_backend`, so they
+get the name that they asked for. They may then call `split_group`, which torch rejects for our
+backend, and which would bypass the forwarding for gloo.
 """
 
 from __future__ import annotations
@@ -16,12 +16,15 @@ from weakref import WeakKeyDictionary
 
 from arignote.base.internals import rendezvous as patches
 from arignote.base.lazy import LazyModule
+from arignote.session.record import of_process
 
 OURS = "arignote"
 _dist: Any = LazyModule("torch.distributed")
 
 of_default_group: str | None = None
 """The backend that Arignote's backend replaces in the default group, if any."""
+is_forwarded = False
+"""Whether the default group's traffic between hosts goes through the gate or the relay."""
 of_subgroups: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 """The backend that Arignote's backend replaces in each of the other groups."""
 _splits: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
@@ -68,8 +71,10 @@ def _split(original: Callable[[], Any], split: patches.Split) -> Any:
     """Create this rank's part of a `split_group` call in the way that `new_group` would."""
     given = split.given
     parent = given.get("parent_pg") or _dist.group.WORLD
+    if not isinstance(parent, _dist.ProcessGroup):
+        return original()
     # Torch may also refuse to split a group within one host, as the default group has no device.
-    if not isinstance(parent, _dist.ProcessGroup) or not (of_default_group or _replaced_in(parent)):
+    if not (is_forwarded or of_default_group or _replaced_in(parent)):
         return original()
     members, parts = _dist.get_process_group_ranks(parent), given.get("split_ranks")
     if not parts or any(not 0 < len(p) == len(set(p) & set(range(len(members)))) for p in parts):
@@ -77,6 +82,8 @@ def _split(original: Callable[[], Any], split: patches.Split) -> Any:
             "split_ranks must contain one or more non-empty lists of distinct ranks from 0 to "
             f"{len(members) - 1}, but got {parts}"
         )
+    # Torch does not count the new group, so the run could seem not to communicate.
+    of_process.has_exchanged = True
     _splits[parent] = number = _splits.get(parent, 0) + 1
     own = next((part for part in parts if parent.rank() in part), None)
     if own is None:

@@ -2,7 +2,7 @@
 
 Child processes, such as those of `async_save`, would rendezvous at a separate port that the other
 hosts cannot reach. Instead, they use the run's store with that port as a key prefix, and forward
-their gloo traffic as the workers do.
+their gloo traffic as the workers do. Behind a gate, their stores and gloo groups need none of this.
 """
 
 from __future__ import annotations
@@ -16,8 +16,10 @@ from urllib.parse import urlparse
 from arignote.base.errors import UserError
 from arignote.base.network import is_loopback_name
 from arignote.comm import forwarding
+from arignote.comm.connect_mode import has_gate
+from arignote.comm.gate.groups import refuse_between_hosts
 from arignote.comm.rendezvous import Rendezvous, dist, rendezvous_for, wait_for_workers
-from arignote.drop_in.groups.forwarded_groups import opens_ports
+from arignote.drop_in.groups.forwarded_groups import backend_of, is_only_for_gpus, opens_ports
 from arignote.session.children import Identity
 
 _ADVICE = (
@@ -35,6 +37,8 @@ def prepare(given: Mapping[str, Any], worker: Identity) -> dict[str, Any]:
     """
     way = forwarding.way_of_worker()
     if way is None:
+        if has_gate():
+            refuse_nccl_between_hosts(given)
         return {}
     forwarding.stop_forwarding()
     timeout = given.get("timeout") or dist.default_pg_timeout
@@ -64,6 +68,12 @@ def prepare(given: Mapping[str, Any], worker: Identity) -> dict[str, Any]:
         forwarding.forward_gloo(members, way, reports=False)
     numbers = {"rank": rendezvous.rank, "world_size": rendezvous.size}
     return {"init_method": None, "store": dist.PrefixStore("script", members.store), **numbers}
+
+
+def refuse_nccl_between_hosts(given: Mapping[str, Any]) -> None:
+    """Raise a UserError if a group other than the workers' own would need NCCL between hosts."""
+    if given.get("store") is None and is_only_for_gpus(backend_of(given)):
+        refuse_between_hosts("NCCL in a separate process group", given.get("init_method"))
 
 
 def _means_first_host(

@@ -1,4 +1,4 @@
-"""Choose the process group backends when all traffic must go through the master port.
+"""Choose the process group backends when all traffic must go through the gate or the relay.
 
 Only gloo can be forwarded, but it cannot send GPU tensors and is missing some NCCL collectives. So
 a group that spans hosts uses Arignote's backend on top of gloo, unless the script asked for gloo
@@ -67,10 +67,17 @@ def prepare(workers: Communicator, given: Mapping[str, Any]) -> dict[str, Any]:
     opens, uses_nccl = zip(*workers.allgather_object(own, "init_process_group"), strict=True)
     # Scripts choose their collectives by the name, so it must say NCCL on all ranks or on none.
     backend_name.of_default_group = name_of_nccl(backend) if all(uses_nccl) else None
+    backend_name.is_forwarded = True
     asked = backend or dist.Backend.UNDEFINED
     _patch = patch_of_new_group(partial(_new_group, workers, asked, gpu_of(given))).hold()
     # With a `device_id`, DeviceMesh would split the default group instead of creating new ones.
     return {"backend": OURS if any(opens) else backend, "pg_options": None, "device_id": None}
+
+
+def stop() -> None:
+    """Undo `prepare`, because the script is creating a default group with other members."""
+    _patch.remove()
+    backend_name.is_forwarded, backend_name.of_default_group = False, None
 
 
 def name_of_nccl(backend: str | None) -> str:

@@ -17,6 +17,7 @@ from urllib.parse import urlparse
 from arignote.base.env_vars import MASTER_VARIABLE
 from arignote.base.internals.ddp import patches_of_process_group
 from arignote.base.network import interface_addresses, interface_of, route_to
+from arignote.comm.gate.client import FIRST_HOST
 
 
 def prepare() -> None:
@@ -72,7 +73,8 @@ def master_instead(given: dict[str, Any]) -> tuple[str, str] | None:
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
         return address, port  # torchrun has the only store, since worker 0 opens none.
     # Worker 0 opens its store on the script's port, so only other hosts need a new address.
-    return None if _is_this_host(address) or asked[0] == address else (address, asked[1])
+    is_first = address != str(FIRST_HOST) and _is_this_host(address)
+    return None if is_first or asked[0] == address else (address, asked[1])
 
 
 def _number(given: dict[str, Any], name: str) -> str:

@@ -1,7 +1,7 @@
 """Arignote's wrapper for `init_process_group`, which joins the run before creating the group.
 
 Under an MPI launcher, the script's group also runs over MPI (`mpi_groups.py`). Under torch's
-launchers, it uses the requested backend, unless traffic must go through the master port
+launchers, it uses the requested backend, unless traffic must go through the gate or the relay
 (`forwarded_groups.py`).
 """
 
@@ -19,6 +19,7 @@ from typing import Any, NoReturn
 import torch
 
 from arignote.base.devices import ACCELERATOR
+from arignote.base.env_vars import MASTER_VARIABLE
 from arignote.base.errors import UserError
 from arignote.base.internals import ddp as internals
 from arignote.base.internals import deepspeed
@@ -26,6 +27,7 @@ from arignote.base.internals import rendezvous as patches
 from arignote.base.outage import timeout_for_outage
 from arignote.base.rule_names import EXCHANGE_VARIABLE, RULE_VARIABLE
 from arignote.comm import waiting
+from arignote.comm.connect_mode import has_gate
 from arignote.drop_in.frameworks import accelerate
 from arignote.drop_in.unsupported import refuse, stop
 from arignote.session.record import of_process
@@ -72,6 +74,12 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
     if children.is_helper():
         # A worker's child process creates a separate group, for example for `async_save`.
         original(**given | child_groups.prepare(given, identity()))
+        return
+    if has_gate() and not of_process.needs_wrapper and not _is_whole_run(given):
+        # As under torchrun, a script without a rule may create any group, such as for a sweep.
+        child_groups.refuse_nccl_between_hosts(given)
+        forwarded_groups.stop()
+        original(*arguments, **options)
         return
     backend = forwarded_groups.backend_of(given)
     timeout = given.get("timeout") or _default_timeout
@@ -122,6 +130,18 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
     starts = forwarded_groups.gpu_of(given) is not None or hasattr(dist, "ProcessGroupNCCL2")
     with _prepare_nccl(workers, uses_nccl, starts=starts):
         original(**given | place)
+
+
+def _is_whole_run(given: Mapping[str, Any]) -> bool:
+    """Return whether a group has the rank and the size that the ssh launcher gave this worker."""
+    from arignote.session import children
+
+    place = [
+        os.environ.get(name.upper()) if given.get(name) in (-1, None) else str(given[name])
+        for name in ("rank", "world_size")
+    ]
+    launched = os.environ.get(MASTER_VARIABLE, "").split()[:2]
+    return place == launched and not children.is_run_of_its_own()
 
 
 def _prepare_nccl(workers: Any, uses_nccl: bool, *, starts: bool) -> AbstractContextManager[None]:

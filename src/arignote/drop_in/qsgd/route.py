@@ -11,7 +11,7 @@ host sends lane i over the network. With one worker per host, only the middle st
 Each stage is an all-to-all in which most of the sizes are zero, so it needs no extra process group
 and works with any of the script's groups. Between the hosts, a worker sends nothing to itself. On
 CPUs with gloo, point-to-point messages replace the all-to-alls between the hosts (`over_gloo.py`).
-If traffic goes through the master port, the `swap` method of Arignote's backend replaces them.
+If traffic is forwarded, the `swap` method of Arignote's backend replaces them.
 """
 
 from __future__ import annotations

@@ -82,8 +82,9 @@ class NCCL(Route):
         """Raise a UserError on all workers unless each has a GPU and NCCL."""
         if self.comm.is_forwarded and self.comm.host_count > 1:
             raise UserError(
-                "NCCL needs to open its own ports, but these hosts are connected only through "
-                "the master port. Use the exchange auto or ring instead."
+                "NCCL needs to open its own ports, but the traffic between these hosts is "
+                "forwarded. Use the exchange auto or ring, or set ARIGNOTE_CONNECT=direct on a "
+                "network that you trust."
             )
         self.require_gpus(accelerator.why_none())
         missing = self.comm.allgather_object(not dist.is_nccl_available(), _START)

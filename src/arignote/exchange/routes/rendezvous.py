@@ -66,7 +66,9 @@ def open_store(comm: Communicator, name: str) -> tuple[Any, str]:
             wait_for_workers=False,
             master_listen_fd=chosen,
         )
-    else:
+    # Behind a gate, the store replaces its listening socket, so nobody may connect earlier.
+    comm.synchronize(what)
+    if comm.rank:
         own = own if theirs == [address, port] else _reach([[address, port]])[1]
         store = dist.TCPStore(address, port, is_master=False, timeout=timeout)
     # Worker 0's store must exist until all have connected.

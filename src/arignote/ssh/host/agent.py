@@ -46,7 +46,7 @@ class Agent:
         self.process = Process(channel)
         self.mirrors = Files(self._calls, self._give_up)
         self.outside, self.results = self.mirrors.outside, self.mirrors.results
-        self.torchrun = Torchrun(self._tell, self.mirrors)
+        self.torchrun = Torchrun(self._tell, self.mirrors, self.port)
 
     def serve(self) -> NoReturn:
         """Handle requests one at a time until the launcher disconnects."""

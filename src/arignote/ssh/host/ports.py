@@ -1,108 +1,101 @@
-"""Reserve torchrun's master port on a host, and test whether the other hosts can reach it."""
+"""Start a host's gate (`comm/gate`), reserve ports, and test the routes to the other hosts."""
 
 from __future__ import annotations
 
-import queue
+import json
+import os
+import platform
 import socket
-import threading
-import time
-from contextlib import suppress
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from ipaddress import ip_address
 
 import psutil
 
+from arignote.base import network
 from arignote.base.errors import UserError
+from arignote.comm.gate import server, tls, users
+from arignote.comm.gate.users import LOOPBACK
+from arignote.comm.relay.child import Child
 from arignote.ssh.protocol import agent as protocol
 
-LOOPBACK = "127.0.0.1"
-_RETRY_SECONDS = 0.05
-_HEAD_START_SECONDS = 1.0
-_ADDRESS_BYTES = 64
+INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 
 
 class Port(protocol.Port):
-    """Reserves a TCP port for torchrun or an ssh tunnel, and runs connectivity tests."""
+    """Owns the gate and the reserved ports of a host, for one start of the workers."""
 
     def __init__(self) -> None:
-        self._holder, self._listener = socket.socket(), socket.socket()
+        self._holders = ExitStack()
+        self._gate: Child | None = None
+
+    @property
+    def gate_pid(self) -> int | None:
+        """The process ID of the gate, if there is one."""
+        return self._gate.process.pid if self._gate else None
 
     def reserve(self, port: int) -> int:
-        """Reserve `port`, or any free port if it is 0, and return the port number."""
-        self.close()
-        self._holder = socket.socket()
+        holder = self._holders.enter_context(socket.socket())
         # Linux never hands out a bound port as a free one. As long as we do not listen on it,
-        # SO_REUSEADDR still lets torch and ssh bind it explicitly.
-        self._holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        # SO_REUSEADDR still lets the gate, torch and ssh bind it explicitly.
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            self._holder.bind(("", port))
+            holder.bind(("", port))
         except OSError as error:
-            raise UserError(
-                f"cannot use port {port} ({error.strerror}). Omit --master-port to let Arignote "
-                "pick a free port."
-            ) from None
-        return int(self._holder.getsockname()[1])
+            raise _unusable(port, error) from None
+        return int(holder.getsockname()[1])
 
-    def listen(self, word: str, *, everywhere: bool) -> None:
-        """Listen on the reserved port, and send each client `word` and the client's address."""
-        self.stop_listening()
-        port = self._holder.getsockname()[1]
-        if everywhere and socket.has_dualstack_ipv6():
-            listener = socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True)
-        else:
-            listener = socket.create_server(("" if everywhere else LOOPBACK, port))
-        self._listener = listener
-        threading.Thread(target=_answer, args=(listener, word), daemon=True).start()
+    def open_gate(
+        self,
+        identity: tls.Identity,
+        host: int,
+        address: str | None,
+        port: int,
+        interfaces: str,
+        patience_seconds: float,
+    ) -> protocol.Gate:
+        self.close()
+        name = f"arignote-{uuid.uuid4().hex}"
+        channel = self._holders.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
+        channel.bind(f"\0{name}")
+        channel.listen(socket.SOMAXCONN)
+        sockets = [channel]
+        if address is not None:
+            # The user has probably opened this port on the first host, and perhaps on the others.
+            sockets.append(_listen(address, port if address == "" else 0, is_required=not host))
+        gate_port = sockets[1].getsockname()[1] if address is not None else 0
+        master_port = self.reserve(0 if host or address == "" else port)
+        self._gate = Child(server.__name__)
+        self._gate.give(json.dumps([identity, host, patience_seconds]), sockets)
+        return protocol.Gate(
+            channel=name,
+            port=gate_port,
+            master_port=master_port,
+            host_name=platform.node(),
+            preferred=_addresses_of(interfaces),
+            has_fast_network=network.has_fast_network(),
+            excludes_users=users.knows_owners() and users.has_signatures(),
+        )
 
-    def stop_listening(self) -> None:
-        """Stop answering connectivity tests, so that torchrun can listen on the port."""
-        with suppress(OSError), self._listener:
-            self._listener.shutdown(socket.SHUT_RDWR)
+    def find_addresses(
+        self, identity: tls.Identity, routes: list[tls.Route], seconds: float
+    ) -> list[str]:
+        with ThreadPoolExecutor(max(1, len(routes))) as pool:
+            return list(pool.map(lambda route: tls.find_address(identity, route, seconds), routes))
+
+    def set_routes(self, routes: list[tls.Route]) -> None:
+        assert self._gate is not None
+        self._gate.give(json.dumps(routes), [])
 
     def close(self) -> None:
-        """Release the reserved port."""
-        self.stop_listening()
-        self._holder.close()
-
-    def dial(
-        self, addresses: list[str], port: int, word: str, seconds: float
-    ) -> protocol.Reached | None:
-        """Connect to all `addresses` in parallel, and return one that replies with `word`.
-
-        The first address is preferred if it replies within a second. Return None on timeout.
-        """
-        begun = time.monotonic()
-        deadline = begun + seconds
-        found: queue.SimpleQueue[protocol.Reached] = queue.SimpleQueue()
-        is_over = threading.Event()
-
-        def attempt(address: str) -> None:
-            while not is_over.is_set() and (left := deadline - time.monotonic()) > 0:
-                with (
-                    suppress(OSError),
-                    socket.create_connection((address, port), left) as peer,
-                    peer.makefile("rb") as answer,
-                ):
-                    # Check the token, because another machine may have the same private address, or
-                    # a tunnel may be only half open.
-                    if answer.read(len(word)) == word.encode():
-                        source = answer.readline(_ADDRESS_BYTES).decode(errors="replace").strip()
-                        found.put(protocol.Reached(address, source))
-                        return
-                time.sleep(_RETRY_SECONDS)
-
-        for address in addresses:
-            threading.Thread(target=attempt, args=(address,), daemon=True).start()
-        best = None
-        with suppress(queue.Empty):
-            while best is None or best.address != addresses[0]:
-                until = min(deadline, begun + _HEAD_START_SECONDS) if best else deadline
-                new = found.get(timeout=max(0.0, until - time.monotonic()))
-                best = new if best is None or new.address == addresses[0] else best
-        is_over.set()
-        return best
+        if self._gate is not None:
+            self._gate.dismiss()
+            self._gate.process.wait()
+        self._gate = None
+        self._holders.close()
 
     def is_exposed(self, port: int) -> bool:
-        """Return whether any process listens on `port` on a non-loopback address."""
         listeners = [
             connection.laddr
             for connection in psutil.net_connections("tcp")
@@ -114,14 +107,30 @@ class Port(protocol.Port):
         )
 
 
-def _answer(listener: socket.socket, word: str) -> None:
-    """Reply to each client with `word` and the client's address, until the listener closes.
+def _listen(address: str, port: int, *, is_required: bool) -> socket.socket:
+    """Listen on `port`. If that port is in use and not required, listen on any free port."""
+    is_dual = address != LOOPBACK and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if is_dual else socket.AF_INET
+    try:
+        return socket.create_server(
+            (address, port), family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=is_dual
+        )
+    except OSError as error:
+        if is_required or not port:
+            raise _unusable(port, error) from None
+    return _listen(address, 0, is_required=True)
 
-    Anyone can connect, so we do not record the clients. Each host reports the address that it
-    received to the launcher instead.
-    """
-    with suppress(OSError):
-        while True:
-            client, source = listener.accept()
-            with client, suppress(OSError):
-                client.sendall(f"{word}{source[0]}\n".encode())
+
+def _unusable(port: int, error: OSError) -> UserError:
+    return UserError(
+        f"cannot use port {port} ({os.strerror(error.errno or 0)}). Omit --master-port to let "
+        "Arignote pick a free port."
+    )
+
+
+def _addresses_of(interfaces: str) -> list[str]:
+    """Return the addresses of the network interfaces that the user has chosen for Gloo or NCCL."""
+    chosen = next(filter(None, [interfaces, *map(os.environ.get, INTERFACE_VARIABLES)]), "")
+    names = tuple(filter(None, chosen.removeprefix("=").split(",")))
+    known = network.interface_addresses()
+    return [address for name in known if name.startswith(names) for address in known[name]]

@@ -22,14 +22,15 @@ def adopt_orphans() -> None:
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
-def end_descendants(patience_seconds: float = 0.0) -> None:
-    """Wait up to `patience_seconds` for all descendant processes to exit, then kill the rest."""
+def end_descendants(patience_seconds: float = 0.0, *, spared: int | None = None) -> None:
+    """Wait up to `patience_seconds` for all descendants but `spared` to exit, then kill them."""
     kill_at = time.monotonic() + patience_seconds
     while time.monotonic() < kill_at + _DYING_SECONDS:
         with suppress(ChildProcessError):
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
-        if not (left := psutil.Process().children(recursive=True)):
+        children = psutil.Process().children(recursive=True)
+        if not (left := [child for child in children if child.pid != spared]):
             return
         for process in left if time.monotonic() >= kill_at else ():
             if time.monotonic() > kill_at + TRACKER_SECONDS or not is_tracker(process):

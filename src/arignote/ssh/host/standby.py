@@ -15,12 +15,12 @@ import runpy
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from importlib.metadata import entry_points
 from pathlib import Path
 from typing import IO, cast
 
-from arignote.base.env_vars import ADMITTED_VARIABLE
+from arignote.base.env_vars import GATE_VARIABLE
 from arignote.base.files import memory_file
 from arignote.base.orphans import die_with_parent
 
@@ -93,15 +93,15 @@ def main() -> None:
     os.environ.clear()
     os.environ.update(environment)
     # `import torch` normally loads the backends. We deferred that, because Arignote's backend
-    # reads from the environment whether the workers use a tunnel.
+    # reads from the environment whether the run uses a gate.
     if os.environ.get(_AUTOLOAD, "1") == "1":
         for backend in entry_points(group="torch.backends"):
             backend.load()()
-    with ExitStack() as stack:
-        if ADMITTED_VARIABLE in os.environ:
-            from arignote.comm import master_port
+    elif GATE_VARIABLE in os.environ:
+        from arignote.comm.connect_mode import keep_on_loopback
+        from arignote.comm.gate import stores
 
-            # Only the relay can reject unknown hosts, so start it even for a run without a rule.
-            stack.enter_context(master_port.for_run(may_span_hosts=True))
-        runpy.run_module("torch.distributed.run", run_name="__main__", alter_sys=True)
+        keep_on_loopback()
+        stores.install()
+    runpy.run_module("torch.distributed.run", run_name="__main__", alter_sys=True)
     has_succeeded = True

@@ -59,7 +59,7 @@ def _diagnose(job: Job, outcome: Outcome, timeout_seconds: float) -> Diagnosis:
         mpi={},
         advice=[*outcome.errors(), *unusable_gpus(facts)],
         links=results.get("links", []),
-        way=_way(outcome),
+        way=outcome.way(),
         workers=results.get("workers", []),
     )
     found.links_left_out = len(names) * (len(names) - 1) // 2 - len(found.links)
@@ -78,13 +78,6 @@ def _one_by_one(job: Job, timeout_seconds: float) -> dict[str, Any]:
 
     with ThreadPoolExecutor(_HOSTS_AT_ONCE) as pool:
         return {"hosts": {n: its for one in pool.map(ask, job.hosts) for n, its in one.items()}}
-
-
-def _way(outcome: Outcome) -> str:
-    way = outcome.way()
-    if way.startswith("directly") and outcome.results().get("is_forwarded"):
-        return f"{way}, with all traffic going through the master port"
-    return way
 
 
 def _notes(found: Diagnosis, facts: Mapping[str, HostFacts], shares: str) -> Iterator[str]:
@@ -170,7 +163,7 @@ def try_training(
     results = outcome.results()
     trial = Trial(machines=results.get("machines", {}), runs=results.get("runs", {}))
     trial.versions = results.get("versions", {})
-    if way := _way(outcome):
+    if way := outcome.way():
         trial.notes.append(f"the workers connect {way}")
     # If auto did not switch to trickle, its own message explains why.
     trial.notes += re.findall(rf"(?m)^arignote: (.*(?:{wording.KEEPS_QSGD}).*)", outcome.err)

@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from arignote.base import accelerator
 from arignote.base.devices import ACCELERATOR, CPU, DEVICES_VARIABLE, any_accelerator
-from arignote.base.env_vars import CONNECT_VARIABLE
+from arignote.base.env_vars import CONNECT_VARIABLE, GATE_VARIABLE
 from arignote.base.internals import registry
 from arignote.comm import connect_mode
 from arignote.comm.base import Communicator
@@ -87,9 +87,10 @@ def _pose_as_own_host() -> None:
     """Give this worker a unique hostname, because `auto` uses plain DDP on a single host."""
     name = f"{platform.node()}-{os.environ['RANK']}"
     registry.replace(platform, "node", lambda: name)
-    # On a single host, torchrun has no relay, and the simulated hosts can connect over loopback.
+    # The workers of a single host use their own backend, which the test should use too.
     connect_mode.keep_on_loopback()
     os.environ[CONNECT_VARIABLE] = connect_mode.DIRECT
+    os.environ.pop(GATE_VARIABLE, None)
 
 
 def _join(timeout: timedelta, *, has_gpu: bool) -> tuple[Communicator, torch.device, str]:
