@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import click
 
+from arignote.cli.options import given_layers
+from arignote.cli.run import run
+from arignote.cli.train import train
 from arignote.engine.faults import KINDS, RESIZES
 
 
@@ -44,6 +47,28 @@ def chaos(
     written to a temporary directory. The fault kinds leave and join change the number of workers,
     so they require --logical-workers.
     """
-    from arignote.tools.chaos import chaos as run
+    from arignote.tools.chaos import chaos as inject
 
-    return 0 if run(arguments, faults=kills, seed=seed, runs=runs, kinds=kinds) else 1
+    _check_hosts(arguments)
+    return 0 if inject(arguments, faults=kills, seed=seed, runs=runs, kinds=kinds) else 1
+
+
+def _check_hosts(arguments: tuple[str, ...]) -> None:
+    """Raise a UserError if the runs need MPI on remote hosts and the user has not allowed it.
+
+    A script needs MPI too, because it cannot recover from snapshots in a run over ssh.
+    """
+    from arignote.config.load import resolve
+    from arignote.launch_common.hosts import launch_section
+    from arignote.launch_common.mpi_guard import require_opt_out
+    from arignote.tools.chaos import has_script
+
+    command, words = train, [*arguments]
+    if has_script(arguments):
+        command, words = run, words[words[0] == "run" :]
+    given = command.make_context(command.name, words, parent=click.get_current_context()).params
+    where = {name: given[name] for name in ("hosts", "hostfile", "config", "assignments")}
+    launch = launch_section([layer for _, layer in given_layers(where, {})])
+    settings = resolve([("", {"launch": launch})]).launch
+    if settings.launcher != "ssh":
+        require_opt_out(settings)

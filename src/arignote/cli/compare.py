@@ -106,9 +106,11 @@ def _options(arguments: Sequence[str]) -> dict[str, Any]:
 def _check(arguments: Sequence[str]) -> Settings:
     """Return the validated settings for `arignote train ARGUMENTS`, or raise a UserError."""
     from arignote.launch.train import check
+    from arignote.launch_common.mpi_guard import require_opt_out
 
     settings: Settings = settings_of(_options(arguments), None)
     check(settings)
+    require_opt_out(settings.launch)
     if settings.train.steps:
         raise UserError(
             "compare does not support train.steps, because runs with more workers would see more "

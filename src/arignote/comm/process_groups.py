@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from arignote.base import control, env_vars
 from arignote.base.errors import INSTALL_MPI, UserError
+from arignote.base.mpi_advice import how_to_use_mpi
 from arignote.comm import connect_mode
 from arignote.comm.rendezvous import (
     Rendezvous,
@@ -172,14 +173,16 @@ def _expected_size() -> int | None:
 
 def require_mpi(comm: Communicator, feature: str, instead: str) -> None:
     """Raise a UserError if the workers were started without MPI, which `feature` needs."""
-    if comm.uses_gloo:
-        raise UserError(
-            f"{feature} requires MPI, but the {comm.size} workers were started without it (for "
-            f"example, by torchrun). Start them with `arignote run -n {comm.size} SCRIPT`, or "
-            f"{instead}."
-            if find_spec("mpi4py")
-            else f"{feature} requires MPI, but mpi4py is not installed. {INSTALL_MPI}"
-        )
+    if not comm.uses_gloo:
+        return
+    advice = how_to_use_mpi(comm.size, comm.host_count)
+    how = "over ssh" if env_vars.HOSTS_VARIABLE in os.environ else "for example, by torchrun"
+    raise UserError(
+        f"{feature} requires MPI, but the {comm.size} workers were started without it ({how}). "
+        f"{advice} Alternatively, {instead}."
+        if find_spec("mpi4py")
+        else f"{feature} requires MPI, but mpi4py is not installed. {INSTALL_MPI} {advice}"
+    )
 
 
 def leave_mpi() -> None:

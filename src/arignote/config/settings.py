@@ -79,8 +79,9 @@ class Launch(Section):
     Passing `--nproc-per-node` turns this on."""
     launcher: Literal["auto", "mpirun", "srun", "ssh"] = "auto"
     """The program that starts the workers. `auto` uses srun inside a Slurm allocation if the MPI
-    library supports Slurm's PMI, ssh for [some scripts](ssh.md#choose-between-ssh-and-mpi) and for
-    all scripts if MPI is not installed, and mpirun otherwise."""
+    library supports Slurm's PMI, ssh for [most scripts](ssh.md#choose-between-ssh-and-mpi) on a
+    list of hosts and for all scripts if MPI is not installed, and mpirun otherwise. Outside an
+    allocation, mpirun starts workers on remote hosts only with `ARIGNOTE_CONNECT=direct`."""
     python: str = ""
     """The Python interpreter to use on remote hosts when launching over ssh. You can list several
     paths separated by colons, or set `copy` to upload the local interpreter and its packages. If it

@@ -28,6 +28,7 @@ from arignote.launch.flavors.mpich import MPICH, RENAMED_MPICH, IntelMPI
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm, usable_pmi, wanted_pmi
 from arignote.launch_common.hosts import is_here, refuse_inside_srun
+from arignote.launch_common.mpi_guard import guarded_hosts, require_opt_out
 from arignote.launch_common.mpirun import find_mpirun, has_mpi4py
 from arignote.launch_common.placement import Placement, devices_here, place
 from arignote.launch_common.slurm_gpus import for_daemons
@@ -88,13 +89,19 @@ def prepare(
         variables: environment variables to set for the workers on all hosts.
 
     Raises:
-        UserError: the placement does not fit, there is no MPI, or too little shared memory.
+        UserError: the placement does not fit, MPI is missing or not allowed on remote hosts, or
+            there is too little shared memory.
     """
     placement = placement or place(settings)
+    require_opt_out(settings)
     found = find_launcher(settings)
     if placement.warning:
         _warn_once(placement.warning)
     environment = {**found.flavor.environment, **env_vars.without_variables(os.environ)}
+    if guarded_hosts(settings):
+        # The opt-out is meant for the launcher. In a worker, it would make `import torch` install
+        # the patches for DDP scripts.
+        environment.pop(env_vars.CONNECT_VARIABLE, None)
     if found.flavor.has_launcher and not isinstance(found.flavor, Slurm):
         environment = for_daemons(environment, placement.gpus)
     variables = dict(variables or {})

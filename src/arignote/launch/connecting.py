@@ -18,7 +18,10 @@ _NO_CAUSE = (
     "A worker may still be starting, or a port may be blocked. Run `arignote doctor` to test the "
     "hosts."
 )
-_OR_SSH = "Add --set launch.launcher=ssh to launch over ssh, which needs no other open ports."
+_OR_SSH = (
+    f"To launch over ssh, which needs no other open ports, unset {env_vars.CONNECT_VARIABLE} and "
+    "add --set launch.launcher=ssh."
+)
 
 
 class Connecting:

@@ -14,6 +14,7 @@ from arignote.launch.flavors.base import Death
 from arignote.launch.hostcheck import silent_hosts
 from arignote.launch.outcome import Outcome
 from arignote.launch.run_folder import has_begun, newest_step
+from arignote.launch_common.mpi_guard import with_opt_out
 from arignote.launch_common.signals import killed_by
 from arignote.recorder.events import stream_events
 from arignote.recorder.summary import Summary, read_summary
@@ -28,7 +29,7 @@ def conclude(outcome: Outcome, run_folder: Path, settings: Launch) -> int:
         raise_report(outcome)
     # If the workers never began training, any summary dates from before the resume.
     summary = read_summary(run_folder) if has_begun(run_folder) else None
-    resume = _resume_hint(run_folder)
+    resume = _resume_hint(run_folder, settings)
     if summary is not None and summary.status == "finished" and summary.not_saved:
         raise failed(f"training finished, but {_not_saved(summary, run_folder)}.")
     finished = summary is not None and summary.status == "finished"
@@ -91,10 +92,8 @@ def reason(outcome: Outcome, run_folder: Path | None, settings: Launch) -> str:
         if silent := silent_hosts(settings):
             return f"{late}: {sentences(*silent.values())}"
         if settings.hosts:
-            return (
-                f"{late}. Run `arignote doctor --hosts {','.join(settings.hosts)}` to test the "
-                "hosts."
-            )
+            doctor = with_opt_out(f"arignote doctor --hosts {','.join(settings.hosts)}", settings)
+            return f"{late}. Run `{doctor}` to test the hosts."
         return f"{late}. Run `arignote doctor`, and check whether this machine is overloaded."
     if outcome.death is not None:
         # Until the new workers have joined, the event log still describes the previous workers.
@@ -106,10 +105,11 @@ def reason(outcome: Outcome, run_folder: Path | None, settings: Launch) -> str:
     return "the workers exited without an error before the run had finished"
 
 
-def _resume_hint(run_folder: Path) -> str:
+def _resume_hint(run_folder: Path, settings: Launch) -> str:
     """Return a hint on how to resume the run, or a note that there is no checkpoint."""
     if any((run_folder / "checkpoints").glob("step-*")):
-        return f"To resume, run: arignote train --resume {for_shell(run_folder)}"
+        command = f"arignote train --resume {for_shell(run_folder)}"
+        return f"To resume, run: {with_opt_out(command, settings)}"
     return "No checkpoint was saved yet, so you need to start the run again."
 
 

@@ -28,6 +28,7 @@ from arignote.launch.host_facts import ANSWER_SECONDS, HostFacts, collect_facts
 from arignote.launch.host_problems import Lack, differences, duplicate_hostnames
 from arignote.launch.remote_shell import remote_python, start_program
 from arignote.launch_common.hosts import find_allocation, is_here, named_hosts
+from arignote.launch_common.mpi_guard import with_opt_out
 
 _HOSTS_AT_ONCE = 32
 _NO_LOGIN = 255
@@ -115,10 +116,8 @@ def check_hosts(
     facts = {name: answer for name, answer in answers.items() if isinstance(answer, HostFacts)}
     problems += [*duplicate_hostnames(facts), *differences(facts)] if facts else ()
     if problems:
-        more = (
-            f"Run `arignote doctor --hosts {','.join(hosts)}` to see "
-            f"{quantity(len(problems) - 1, 'more problem')}."
-        )
+        doctor = with_opt_out(f"arignote doctor --hosts {','.join(hosts)}", settings)
+        more = f"Run `{doctor}` to see {quantity(len(problems) - 1, 'more problem')}."
         line = sentences(problems[0], more if len(problems) > 1 else "")
         if not all_answer:
             raise UserError(line)

@@ -25,12 +25,14 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from arignote.base.control import RESIZE_REQUEST
 from arignote.base.errors import UserError, failed, quantity, sentences
 from arignote.base.files import for_shell, open_regular, read_bytes
-from arignote.config.load import resolve
+from arignote.base.mpi_advice import OPT_OUT, RISK
+from arignote.config.load import read_config, resolve, section_of
 from arignote.config.settings import Launch, Settings
 from arignote.launch.ending import reason
 from arignote.launch.outcome import Outcome
 from arignote.launch.run_folder import PROGRAM_SETTINGS
 from arignote.launch_common.folder_lock import has_launcher
+from arignote.launch_common.mpi_guard import guarded_hosts
 from arignote.recorder.display import Display
 from arignote.recorder.events import append_event
 from arignote.recorder.summary import read_summary
@@ -99,11 +101,7 @@ def ask(run_folder: Path, launch: dict[str, Any], *, timeout_seconds: float) -> 
         ArignoteError: the run was not resized in time, has ended, or has its old settings again.
     """
     if not has_launcher(run_folder):
-        count = launch.get("workers", "N")
-        raise UserError(
-            f"{run_folder} is not running. To resume it with a different number of workers, run: "
-            f"arignote train --resume {for_shell(run_folder)} -n {count}"
-        )
+        raise UserError(f"{run_folder} is not running. {_how_to_resume(run_folder, launch)}")
     request = Request(id=uuid.uuid4().hex, launch=launch)
     _post(run_folder, request)
     try:
@@ -116,6 +114,17 @@ def ask(run_folder: Path, launch: dict[str, Any], *, timeout_seconds: float) -> 
     if answer.status == "failed":
         raise failed(f"{run_folder} was not resized: {answer.message}")
     return f"{run_folder}: {answer.message}"
+
+
+def _how_to_resume(run_folder: Path, launch: dict[str, Any]) -> str:
+    """Return the advice for resizing a run that is not running."""
+    goal = "resume it with a different number of workers"
+    command = f"arignote train --resume {for_shell(run_folder)} -n {launch.get('workers', 'N')}"
+    with suppress(UserError):
+        saved = {"launch": section_of(read_config(run_folder), "launch")}
+        if guarded_hosts(resolve([("", saved)]).launch):
+            return f"{RISK} If you trust the network, you can {goal}: {OPT_OUT} {command}"
+    return f"To {goal}, run: {command}"
 
 
 def _post(run_folder: Path, request: Request) -> None:

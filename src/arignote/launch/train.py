@@ -38,6 +38,7 @@ from arignote.launch.run_folder import (
 )
 from arignote.launch_common.folder_lock import claim_folder, only_launcher
 from arignote.launch_common.hosts import is_here
+from arignote.launch_common.mpi_guard import require_opt_out
 from arignote.launch_common.placement import devices_here, place
 from arignote.launch_common.script_rule import check_shares
 from arignote.launch_common.signals import stop_signals
@@ -215,6 +216,8 @@ def prepare_run(
 def _check_start(run_folder: Path, settings: Settings) -> None:
     """Raise a UserError if the run cannot be resumed with these settings."""
     check(settings, resume=True)
+    # Only the running launcher's environment counts, not the environment of `arignote resize`.
+    require_opt_out(settings.launch, action="stop the run and resume it with")
     prepare_run(settings, run_folder, resume=True)
 
 

@@ -1,4 +1,4 @@
-"""Find the `mpirun` or `mpiexec` executable on this host."""
+"""Find the `mpirun` or `mpiexec` executable on this host, and the options that require it."""
 
 from __future__ import annotations
 
@@ -15,6 +15,17 @@ from arignote.config.settings import Launch
 def has_mpi4py() -> bool:
     """Return whether mpi4py is installed. Without it, the workers cannot use any MPI."""
     return find_spec("mpi4py") is not None
+
+
+def mpi_option(settings: Launch, spares: int | None = None) -> str:
+    """Return the first of the user's options that only MPI's launchers support, or ""."""
+    options = {
+        "--servers": settings.servers,
+        "--spares": spares,
+        "--min-workers": settings.min_workers,
+        "launch.mpirun_arguments": settings.mpirun_arguments,
+    }
+    return next((name for name, value in options.items() if value), "")
 
 
 def find_mpirun(settings: Launch) -> str | None:

@@ -27,6 +27,7 @@ from torch import nn
 
 from arignote.base import control, env_vars
 from arignote.base.errors import CheckpointError, UserError
+from arignote.base.mpi_advice import how_to_use_mpi
 from arignote.base.seeds import random_state
 from arignote.engine import faults
 from arignote.engine.checkpoints import CheckpointStore
@@ -150,10 +151,11 @@ def snapshot(folder: str | Path, **things: Any) -> None:
     """
     copies = copies_of(process())
     if copies is None and env_vars.RESTARTABLE_VARIABLE in os.environ:
+        workers = process().groups.workers
         warn_once(
             "arignote.snapshot has no effect, because the workers were not started with MPI. After "
-            "a restart, training continues from the last arignote.save. To use snapshots, add "
-            "--set launch.launcher=mpirun."
+            "a restart, training continues from the last arignote.save. "
+            + how_to_use_mpi(workers.size, workers.host_count)
         )
     if copies is None or not copies.is_due(str(folder)):
         return

@@ -7,6 +7,7 @@ never call Arignote. This module therefore imports no package that torch has not
 from __future__ import annotations
 
 import atexit
+import json
 import os
 import sys
 import time
@@ -21,7 +22,10 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from arignote.base import control, wording
+from arignote.base.env_vars import HOSTS_VARIABLE
+from arignote.base.errors import sentences
 from arignote.base.log import on_own_line
+from arignote.base.mpi_advice import how_to_use_mpi
 from arignote.session.record import of_process, verdict
 
 _SPEAKER = 1
@@ -114,7 +118,12 @@ def _at_end() -> None:
 def _is_alone() -> bool:
     if verdict(of_process) != "no exchange":
         return False
-    return not (_may_have_used_torch() or _may_have_used_mpi())
+    return not (_may_have_used_torch() or (_may_have_used_mpi() and not _is_over_ssh()))
+
+
+def _is_over_ssh() -> bool:
+    """Return whether the run was launched over ssh, where MPI connects no worker to another."""
+    return HOSTS_VARIABLE in os.environ
 
 
 def _say() -> None:
@@ -123,7 +132,15 @@ def _say() -> None:
     if _has_joined or "ARIGNOTE_JOINED" in os.environ:
         _said = wording.NOT_ATTACHED
     _said = _said or (wording.NO_WRAPPER if _had_other_group else why_no_group())
-    sys.stderr.write(on_own_line(f"arignote: {wording.alone(_said)}\n"))
+    warning = wording.alone(_said)
+    if _is_over_ssh() and _may_have_used_mpi():
+        hosts = json.loads(os.environ[HOSTS_VARIABLE])
+        warning = sentences(
+            warning,
+            "The script has loaded MPI, which cannot connect workers that were launched over ssh.",
+            how_to_use_mpi(sum(workers for _, workers in hosts), len(hosts)),
+        )
+    sys.stderr.write(on_own_line(f"arignote: {warning}\n"))
 
 
 def _may_have_used_torch() -> bool:

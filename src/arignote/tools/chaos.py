@@ -54,7 +54,7 @@ def chaos(
         ArignoteError: the fault-free run failed, or no fault happened.
     """
     total = _Total()
-    is_script = any(_is_script(word) for word in arguments)
+    is_script = has_script(arguments)
     if is_script:
         arguments = ["--restarts", str(2 * faults), *arguments[arguments[0] == "run" :]]
     else:
@@ -129,9 +129,9 @@ def chaos(
     return total.equal == runs
 
 
-def _is_script(word: str) -> bool:
-    """Return whether a command-line argument is the path of an existing Python script."""
-    return word.endswith(".py") and Path(word).is_file()
+def has_script(arguments: Sequence[str]) -> bool:
+    """Return whether any command-line argument is the path of an existing Python script."""
+    return any(word.endswith(".py") and Path(word).is_file() for word in arguments)
 
 
 @dataclass

@@ -13,6 +13,7 @@ from runpy import run_module
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import IO
 
+from arignote.base.env_vars import CONNECT_VARIABLE
 from arignote.base.errors import UserError, failed
 from arignote.base.fork_server import SHARED_SERVER, end_server, start_server
 from arignote.base.orphans import die_with_parent
@@ -34,6 +35,7 @@ def one_fork_server() -> Iterator[dict[str, str]]:
         environment = prepare(Launch(workers=2), []).environment
     except UserError:
         environment = {}
+    environment.pop(CONNECT_VARIABLE, None)  # `prepare` also drops it for runs on remote hosts.
     # Do not share a server without MPI, or in a Slurm job, where a server needs a job step.
     if not environment or "SLURM_JOB_ID" in os.environ:
         yield {}

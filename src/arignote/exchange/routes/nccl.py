@@ -33,6 +33,7 @@ from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import ArignoteError, LostWorkerError, UserError
 from arignote.base.internals.nccl import Backends, open_backend, set_timeout
 from arignote.base.lazy import LazyModule, torch
+from arignote.base.mpi_advice import OPT_OUT
 from arignote.comm import nccl_setup, waiting
 from arignote.comm.base import Communicator
 from arignote.exchange.base import Codec, Route, State
@@ -83,7 +84,8 @@ class NCCL(Route):
         if self.comm.is_forwarded and self.comm.host_count > 1:
             raise UserError(
                 "NCCL needs to open its own ports, but these hosts are connected only through "
-                "the master port. Use the exchange auto or ring instead."
+                "the master port. Use the exchange auto or ring instead. If you trust the "
+                f"network, you can also set {OPT_OUT}, which leaves all traffic unencrypted."
             )
         self.require_gpus(accelerator.why_none())
         missing = self.comm.allgather_object(not dist.is_nccl_available(), _START)

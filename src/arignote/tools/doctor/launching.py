@@ -25,6 +25,7 @@ from arignote.base import env_vars, orphans, rule_names, wording
 from arignote.base.errors import UserError, shorten
 from arignote.config.settings import Launch
 from arignote.launch_common.hosts import find_allocation, is_here
+from arignote.launch_common.mpirun import mpi_option
 from arignote.ssh.job import Job
 
 MARK = "arignote-doctor: "
@@ -58,8 +59,7 @@ def asks_for_mpi(settings: Launch) -> bool:
     """Return whether these launch settings require MPI, even with `--rule auto`."""
     if settings.launcher != "auto":
         return settings.launcher != "ssh"
-    has_option = settings.servers or settings.min_workers or settings.mpirun_arguments
-    return bool(has_option) or find_allocation() is not None
+    return bool(mpi_option(settings)) or find_allocation() is not None
 
 
 @dataclass

@@ -14,10 +14,12 @@ from typing import Any
 
 from arignote.base import wording
 from arignote.base.errors import ArignoteError, UserError, sentences
+from arignote.base.mpi_advice import OPT_OUT
 from arignote.config.settings import Launch
 from arignote.launch.host_facts import HostFacts
 from arignote.launch.host_problems import differences, duplicate_hostnames, shortages, unusable_gpus
 from arignote.launch_common.hosts import Host
+from arignote.launch_common.mpi_guard import has_opted_out, lacks_opt_out
 from arignote.launch_common.mpirun import find_mpirun
 from arignote.ssh.job import Job
 from arignote.tools.doctor import checks, self_test, whole_runs
@@ -37,8 +39,7 @@ def examine(job: Job, *, timeout_seconds: float, link_seconds: float) -> Diagnos
     outcome = run_probe(job, _RULE, timeout_seconds=timeout_seconds, link_seconds=link_seconds)
     found = _diagnose(job, outcome, timeout_seconds)
     if not outcome.errors():
-        is_forwarded = outcome.results()["is_forwarded"]
-        found.mpi, notes = _examine_mpi(job.settings, found.hosts, is_forwarded, timeout_seconds)
+        found.mpi, notes = _examine_mpi(job.settings, found.hosts, timeout_seconds)
         found.notes += notes
         clocks = found.mpi.pop("clocks", [])
         if len(clocks) == len(found.hosts) > 1 and not notes:
@@ -113,14 +114,11 @@ def _notes(found: Diagnosis, facts: Mapping[str, HostFacts], shares: str) -> Ite
 
 
 def _examine_mpi(
-    settings: Launch,
-    hosts: Mapping[str, HostFacts | None],
-    is_forwarded: bool,
-    timeout_seconds: float,
+    settings: Launch, hosts: Mapping[str, HostFacts | None], timeout_seconds: float
 ) -> tuple[dict[str, Any], list[str]]:
     """Run a small MPI test job, and return facts about MPI and notes for the user.
 
-    Both are empty if MPI is not installed.
+    Both are empty if MPI is not installed. Without the opt-out, the job stays on the local host.
     """
     try:
         if find_mpirun(settings) is None:
@@ -130,13 +128,11 @@ def _examine_mpi(
     settings, names, notes = _for_mpi(settings), list(hosts), []
     if duplicates := list(duplicate_hostnames({name: its for name, its in hosts.items() if its})):
         return {}, [sentences(line, _NOT_NEEDED) for line in duplicates]
-    if len(names) > 1 and is_forwarded:
-        # MPI would hang at a firewall, or open the ports that the tunnel is meant to keep closed.
+    if lacks_opt_out(settings) or (len(names) > 1 and not has_opted_out()):
         settings, names = settings.model_copy(update={"hosts": [], "hostfile": ""}), names[:1]
         notes.append(
-            "MPI was not tested between the hosts because it requires all ports to be open "
-            f"(`arignote train` has the same requirement). {_NOT_NEEDED} Add --set "
-            "launch.launcher=mpirun to test MPI anyway."
+            "MPI was not tested between the hosts, because it is neither encrypted nor "
+            f"authenticated. {_NOT_NEEDED} To test MPI on a network that you trust, set {OPT_OUT}."
         )
     say_progress("testing MPI")
     facts, problems = checks.run_job(settings, names, timeout_seconds, 0)
@@ -196,9 +192,10 @@ def try_training(
         found = _diagnose(job, probed, timeout_seconds)
         trial.add_notes([*found.advice, *found.notes])
         hosts = {name: found.hosts.get(name) for name in names}
-    facts, notes = _examine_mpi(job.settings, hosts, results["is_forwarded"], timeout_seconds)
+    facts, notes = _examine_mpi(job.settings, hosts, timeout_seconds)
     trial.notes += notes
-    if "processes" in facts and not (notes and len(hosts) > 1):
+    has_problem = notes and len(hosts) > 1
+    if "processes" in facts and not (has_problem or lacks_opt_out(job.settings)):
         details |= _train_over_mpi(job, trial)
     return trial, details
 
