@@ -72,7 +72,8 @@ def main(as_worker: str | None) -> None:
 
     # The emulated hosts reach no hub.
     folder = snapshot_download(MODEL, allow_patterns=["config.json", "model.safetensors"])
-    command = [sys.executable, str(NETLAB), str(HOSTS), "100mbit", "--", sys.executable]
+    command = [sys.executable, str(NETLAB), str(HOSTS), "100mbit", "--"]
+    command += ["env", "ARIGNOTE_CONNECT=direct", sys.executable]
     command += ["-m", "arignote", "run", "--hosts=h0:1,h1:1", "--set=launch.threads=1"]
     command += ["--set=launch.bind=false", __file__, f"--as-worker={folder}"]
     out = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout

@@ -89,7 +89,7 @@ def predicted_seconds(arguments: list[str], link: str) -> float:
 def measured_seconds(arguments: list[str], link: str, steps: int) -> float:
     """Return the mean time of `steps` steps of `arignote train` on two hosts, after a warm-up."""
     with TemporaryDirectory() as folder:
-        lab = (str(ROOT / "scripts/netlab"), "2", link, "--")
+        lab = (str(ROOT / "scripts/netlab"), "2", link, "--", "env", "ARIGNOTE_CONNECT=direct")
         options = ["--hosts=h0:1,h1:1", f"--steps={WARM_UP_STEPS + steps}", f"--out={folder}"]
         options += [f"--set={setting}" for setting in RUN_SETTINGS]
         output_of(*lab, *ARIGNOTE, "train", *arguments, *options)

@@ -1,7 +1,7 @@
 """Check that training with logical workers gives identical weights for any process count.
 
 python benchmarks/same_bits.py
-scripts/netlab 3 1gbit -- python benchmarks/same_bits.py --hosts 3
+ARIGNOTE_CONNECT=direct scripts/netlab 3 1gbit -- python benchmarks/same_bits.py --hosts 3
 """
 
 from __future__ import annotations

@@ -151,6 +151,7 @@ def mpirun(tmp_path_factory, monkeypatch):
     return path
 
 
+@pytest.mark.usefixtures("mpi_allowed")
 def test_dry_run_of_several_hosts(call, mpirun, tmp_path):
     code, out, err = call("train", "digits-mlp", "--hosts", "a:2,b:1", "--dry-run", "--out", "here")
     assert (code, err) == (0, "")
@@ -276,6 +277,7 @@ def test_every_option_is_a_setting(resolved):
     assert (settings.launch.workers, settings.launch.devices) == (1, ["cpu"])
 
 
+@pytest.mark.usefixtures("mpi_allowed")
 class TestDoctor:
     OVER_MPI = ("--set", "launch.launcher=mpirun")
 

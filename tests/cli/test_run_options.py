@@ -120,6 +120,7 @@ def test_settings_go_and_secrets_stay():
     assert for_other_hosts(environment, ["HF_TOKEN"]) == settings | {"HF_TOKEN": "abc"}
 
 
+@pytest.mark.usefixtures("mpi_allowed")
 def test_the_line_about_secrets_says_what_to_add(plan, monkeypatch):
     monkeypatch.setenv("HF_TOKEN", "abc")
     assert plan("-n 2 train.py")[2] == ""
@@ -133,6 +134,7 @@ def test_the_line_about_secrets_says_what_to_add(plan, monkeypatch):
 
 
 @pytest.mark.parametrize("flavor", [OpenMPI(), MPICH(), IntelMPI(), Slurm("pmix")])
+@pytest.mark.usefixtures("mpi_allowed")
 def test_no_value_is_on_a_command_line(flavor, monkeypatch):
     monkeypatch.setattr(
         command, "find_launcher", lambda _: command.FoundLauncher("start", flavor, "", "")

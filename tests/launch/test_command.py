@@ -375,6 +375,7 @@ def test_a_variable_to_forward_must_be_set(monkeypatch):
         prepare(Launch(environment=["MY_KYE"]), ["py"])
 
 
+@pytest.mark.usefixtures("mpi_allowed")
 def test_workers_on_other_hosts_get_the_same_variables(monkeypatch, tmp_path):
     mpirun = tmp_path / "mpi" / "bin" / "mpirun"
     mpirun.parent.mkdir(parents=True)

@@ -139,7 +139,7 @@ def test_many_names_are_shortened():
 
 
 @pytest.fixture
-def answers(facts, monkeypatch):
+def answers(facts, monkeypatch, mpi_allowed):
     """The answers by host, and in `answers["asked"]` the timeouts."""
     found = {"h0": facts(), "h1": facts(), "asked": []}
 
@@ -166,7 +166,8 @@ def test_a_run_starts_only_on_hosts_with_the_same_software(answers, facts):
     answers |= {"h0": "h0 is away", "h1": "h1 is away"}
     with pytest.raises(
         UserError,
-        match=r"^h0 is away\. Run `arignote doctor --hosts h0,h1` to see 1 more problem\.$",
+        match=r"^h0 is away\. Run `ARIGNOTE_CONNECT=direct arignote doctor --hosts h0,h1` to see 1 "
+        r"more problem\.$",
     ):
         check()
 
@@ -221,7 +222,7 @@ def test_a_host_that_was_lost_during_the_start_is_named(answers, tmp_path):
     settings = Launch(hosts=FAR, workers=2, start_timeout_seconds=3)
     overdue = Outcome(-15, overdue=True)
     assert reason(overdue, tmp_path, settings).endswith(
-        "Run `arignote doctor --hosts h0:1,h1:1` to test the hosts."
+        "Run `ARIGNOTE_CONNECT=direct arignote doctor --hosts h0:1,h1:1` to test the hosts."
     )
     answers["h1"] = "h1 did not answer"
     assert reason(overdue, tmp_path, settings) == (

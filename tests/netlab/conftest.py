@@ -23,6 +23,12 @@ def netlab(netlab_anywhere: Netlab) -> Netlab:
 
 
 @pytest.fixture
+def mpi_allowed(netlab: Netlab) -> None:
+    """Allow the commands that netlab runs to use MPI on remote hosts."""
+    netlab.environment["ARIGNOTE_CONNECT"] = "direct"
+
+
+@pytest.fixture
 def lab(netlab: Netlab) -> Lab:
     """Unlike hosts with a real sshd; skips the test if this machine cannot have them."""
     return Lab(netlab)

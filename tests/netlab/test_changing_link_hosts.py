@@ -21,7 +21,8 @@ LINE = re.compile(
 )
 
 
-def over_mpi(_):
+def over_mpi(netlab):
+    netlab.environment["ARIGNOTE_CONNECT"] = "direct"
     run = sys.executable, "-m", "arignote", "run", "--hosts=h0:1,h1:1", "--rule=trickle"
     return *run, "--set=launch.threads=1", "--set=launch.bind=false", SCRIPT, *PHASES
 

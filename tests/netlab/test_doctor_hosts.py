@@ -22,6 +22,7 @@ def search_path(*first: Path) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("mpi_allowed")
 def test_another_version_and_a_missing_host_are_found(netlab: Any) -> None:
     # h1 mounts another folder over one that Python searches first. It holds a numpy of its own.
     shared, own = netlab.folder / "packages", netlab.folder / "packages-of-h1"

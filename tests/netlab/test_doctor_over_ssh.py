@@ -12,6 +12,7 @@ from unlike_hosts import AHEAD_SECONDS
 pytestmark = pytest.mark.slow
 
 DOCTOR = shlex.join([sys.executable, "-m", "arignote", "doctor"])
+DIRECT = "ARIGNOTE_CONNECT=direct"
 
 
 @pytest.fixture
@@ -68,7 +69,7 @@ def test_through_one_open_port(doctor):
 
 
 def test_directly_with_mpi(doctor):
-    found = doctor("--hosts h0,h1 --json", has_mpi=True, is_open=True)
+    found = doctor("--hosts h0,h1 --json", has_mpi=True, is_open=True, variables=DIRECT)
     assert found["way"].startswith("directly")
     assert (found["mpi"]["processes"], found["advice"]) == (2, [])
     assert "h1 CPUs" in found["mpi"]["binding"]
@@ -108,7 +109,7 @@ def test_a_failed_login_is_named_beside_the_hosts_that_answer(doctor):
         ("localhost,b", {"rate": "1mbit"}, "trickle", ["ssh tunnel"]),
         (
             "h0:2,h1:2",
-            {"is_open": True, "has_mpi": True, "rate": "1gbit"},
+            {"is_open": True, "has_mpi": True, "rate": "1gbit", "variables": DIRECT},
             "bsp/trickle",
             ["directly", "does not affect runs over ssh"],
         ),

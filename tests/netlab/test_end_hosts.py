@@ -36,6 +36,7 @@ def test_a_busy_host_is_waited_for_and_one_that_has_vanished_is_named(netlab):
 
 
 @pytest.mark.quiet
+@pytest.mark.usefixtures("mpi_allowed")
 def test_that_is_so_over_mpi_too(netlab):
     netlab.environment["TIMEOUT_SECONDS"] = "8"
     run = sys.executable, "-m", "arignote", "run", "--hosts=h0:1,h1:1", "--rule=trickle"

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.usefixtures("mpi_allowed")
+
 ARIGNOTE = shlex.join([sys.executable, "-m", "arignote"])
 HOSTS = "--hosts h0:1,h1:1,h2:1 --set launch.threads=1 --set launch.bind=false"
 MODEL = """

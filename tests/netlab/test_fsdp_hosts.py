@@ -55,12 +55,14 @@ def under_torchrun(netlab, rate, variables="", script=""):
     return netlab("2", rate, "--", "sh", "-ec", both)
 
 
+@pytest.mark.usefixtures("mpi_allowed")
 def test_over_mpi_with_a_run_folder(netlab):
     run = sys.executable, "-m", "arignote", "run", "--hosts=h0:2,h1:2", "--rule=bsp", "--out=run"
     netlab("2", "1gbit", "--", *run, str(CASES), *NAMES)
     assert (netlab.folder / "run/summary.json").exists()
 
 
+@pytest.mark.usefixtures("mpi_allowed")
 def test_what_bsp_sends_over_mpi(netlab):
     run = sys.executable, "-m", "arignote", "run", "--hosts=h0:1,h1:1", "--rule=bsp"
     names = "reduce_dtypes", "pass_for_each_unit", "no_overlap", "drift_of_last_worker"
@@ -82,6 +84,7 @@ def test_four_bits_are_a_seventh_of_hybrid_shardings_bytes(netlab):
     assert "diverging" not in ours.err and "out of sync" not in ours.err
 
 
+@pytest.mark.usefixtures("mpi_allowed")
 def test_qsgd_over_mpi(netlab):
     run = sys.executable, "-m", "arignote", "run", "--hosts=h0:1,h1:1", "--rule=qsgd"
     run += ("--set=launch.launcher=mpirun",)

@@ -12,7 +12,7 @@ import pytest
 
 from arignote.models.digits import DigitsCNN
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("mpi_allowed")]
 
 # A short timeout in the settings would also hold while the workers start or restart, which takes
 # longer on a busy machine. So it only holds from the third batch until the host is lost.

@@ -79,13 +79,13 @@ no IPv6 to the master port at first, so that its workers take the NAT."""
     ids=["directly", "no rule", "tunnel"],
 )
 def test_a_script_with_its_own_address_and_exchange_trains(lab, options, habit, firewall):
-    """MPI is installed, but b lacks the folder."""
+    """MPI is installed, but the run does not try it without the opt-out."""
     command = f"note run {RUN} {options} train.py {habit}"
     lab("\n".join([firewall, command]), HABITS, has_mpi=True)
     said = lab.log("run")
     assert "trained with 2" in said and "together" not in said and "anyone" not in said
     assert ("has had no effect so far" in said) == bool(options)
-    assert ("over ssh instead of MPI" in said) == ("auto" not in options)
+    assert "over ssh instead of MPI" not in said
 
 
 def test_a_stranger_stays_out_while_a_host_behind_nat_trains(lab):

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.usefixtures("mpi_allowed")
+
 ARIGNOTE = f"{sys.executable} -m arignote"
 SCRIPT = """
 import sys, torch, arignote

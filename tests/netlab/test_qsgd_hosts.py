@@ -84,6 +84,7 @@ def test_auto_notices_a_slow_link_by_itself(netlab, way):
     assert json.loads(ended.out)[1] < WEIGHTS * 0.45
 
 
+@pytest.mark.usefixtures("mpi_allowed")
 def test_auto_hands_over_over_mpi(netlab):
     (netlab.folder / "train.py").write_text(STEADY)
     run = sys.executable, "-m", "arignote", "run", "--hosts", "h0:2,h1:1", "--rule", "auto"
@@ -92,6 +93,7 @@ def test_auto_hands_over_over_mpi(netlab):
     assert re.search("switching .* to bsp/trickle .* after ", ended.err)
 
 
+@pytest.mark.usefixtures("mpi_allowed")
 def test_our_launcher_starts_it_over_mpi(netlab):
     (netlab.folder / "train.py").write_text(SCRIPT)
     run = sys.executable, "-m", "arignote", "run", "--hosts", "h0:2,h1:1", "--rule", "qsgd:bits=4"

@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.usefixtures("mpi_allowed")
+
 ARIGNOTE = shlex.join([sys.executable, "-m", "arignote"])
 HOSTS = "--hosts h0:1,h1:1 --set launch.threads=1 --set launch.bind=false"
 SCRIPT = """

@@ -49,7 +49,9 @@ def test_a_killed_worker_resumes_with_the_bits_of_mpi(netlab):
     variants += ["bsp@asa:int8", "local-sgd:period=4"]
     run = sys.executable, "-m", "arignote", "run", "--hosts=h0:2,h1:1", "--set=launch.threads=1"
     run += "--set=launch.link_mbit=1000", "--set=launch.bind=false"
-    over_mpi = netlab("2", "1gbit", "--", *run, LOOP, "plain", *variants)
+    over_mpi = netlab(
+        "2", "1gbit", "--", "env", "ARIGNOTE_CONNECT=direct", *run, LOOP, "plain", *variants
+    )
     script = "--max-restarts=2", LOOP, "killed", *variants
     resumed = torchrun(netlab, "killed", *script, workers=(2, 1), ARIGNOTE_LINK_MBIT="1000")
     assert resumed.out.count("resumed at step 10") >= 2

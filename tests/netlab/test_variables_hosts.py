@@ -3,6 +3,8 @@
 import json
 import sys
 
+import pytest
+
 MODULE = """
 import json, os, signal, time
 names = "ARIGNOTE_RULE ARIGNOTE_EXCHANGE HF_HUB_OFFLINE HF_TOKEN WANDB_API_KEY MASTER_PORT".split()
@@ -17,6 +19,7 @@ elif not restarted:
 """
 
 
+@pytest.mark.usefixtures("mpi_allowed")
 def test_settings_and_the_rule_arrive_also_after_a_restart(netlab):
     (netlab.folder / "show.py").write_text(MODULE)
     netlab.environment |= {"HF_HUB_OFFLINE": "1", "HF_TOKEN": "asked", "WANDB_API_KEY": "kept"}

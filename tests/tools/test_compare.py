@@ -23,6 +23,9 @@ from arignote.recorder.summary import Summary, read_summary
 CORES = 4
 
 
+pytestmark = pytest.mark.usefixtures("mpi_allowed")
+
+
 @pytest.fixture
 def plotted(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     """The name of the run behind each label of the plot, which is not drawn."""

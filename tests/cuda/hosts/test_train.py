@@ -10,7 +10,8 @@ def test_nccl_gets_an_interface_that_joins_the_hosts(hosts):
     lab = hosts._lab
     (lab.top / "docker.sh").write_text(f"nft flush ruleset{DOCKER}")
     export = "export PYTORCH_STAND_IN_GPUS=1 PYTORCH_STAND_IN_INTERFACE=eth0"
-    train = f"{ARIGNOTE} train digits-mlp --hosts localhost,b --exchange nccl --steps 4"
+    train = f"env ARIGNOTE_CONNECT=direct {ARIGNOTE} train digits-mlp --hosts localhost,b"
+    train += " --exchange nccl --steps 4"
     lab(
         f"""for n in 0 1; do $ON h$n sh -e $TOP/docker.sh; done
         {export}; echo '{export}' > $TOP/disk1/.bashrc; note run {train}""",

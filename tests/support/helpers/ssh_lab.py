@@ -132,7 +132,7 @@ class MpiLab(Lab):
         (self.top / "mpi.sh").write_text("\n".join(each))
         before = f"""
             for n in $(seq 0 {hosts - 1}); do $ON h$n N=$n sh -e $TOP/mpi.sh || exit; done
-            export ARIGNOTE_MPIRUN={MPIS[mpi]}
+            export ARIGNOTE_MPIRUN={MPIS[mpi]} ARIGNOTE_CONNECT=direct
         """
         return super().__call__(before + lines, script, hosts=hosts, has_mpi=True, **options)
 

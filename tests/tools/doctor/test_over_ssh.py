@@ -59,8 +59,8 @@ def lab(monkeypatch, tmp_path, capsys, facts):
 
 
 @pytest.fixture
-def with_mpi(monkeypatch):
-    """MPI is installed, and its job has the `problems`."""
+def with_mpi(monkeypatch, mpi_allowed):
+    """MPI is installed and allowed on remote hosts, and its job has the `problems`."""
     mpi = SimpleNamespace(problems=[], hosts=[])
 
     def run_job(settings, *_):
@@ -120,6 +120,7 @@ def test_the_run_has_its_own_folder_and_rule(lab, monkeypatch, tmp_path):
     "words",
     [["--set", "launch.launcher=mpirun"], ["--servers", "1"], ["--set", "launch.min_workers=1"]],
 )
+@pytest.mark.usefixtures("mpi_allowed")
 def test_settings_that_need_mpi_keep_to_it(lab, monkeypatch, words):
     found = checks.Diagnosis(hosts={}, mpi={}, advice=["of MPI"])
     monkeypatch.setattr(checks, "examine", lambda *_, **__: found)
@@ -147,11 +148,21 @@ def test_a_gpu_that_torch_cannot_use_is_advice(lab):
     assert found["advice"] == ["torch cannot use the GPUs on b: the driver is too old"]
 
 
-@pytest.mark.parametrize(("is_forwarded", "hosts"), [(False, ["a:1", "b:1"]), (True, [])])
-def test_mpi_opens_no_port_that_the_run_keeps_closed(lab, with_mpi, is_forwarded, hosts):
-    lab.results["is_forwarded"] = is_forwarded
+def test_the_opt_out_allows_an_mpi_test_between_the_hosts(lab, with_mpi):
     assert lab.doctor("--hosts", "a:1,b:1")[1]["mpi"] == {"processes": 2}
-    assert with_mpi.hosts == [hosts]
+    assert with_mpi.hosts == [["a:1", "b:1"]]
+
+
+@pytest.mark.parametrize("words", [[], ["--train"]])
+@pytest.mark.parametrize("hosts", ["a,b", "b"])
+def test_mpi_is_only_tested_locally_without_the_opt_out(lab, with_mpi, monkeypatch, words, hosts):
+    monkeypatch.delenv("ARIGNOTE_CONNECT")
+    monkeypatch.setattr(self_test, "try_training", lambda _: pytest.fail("MPI was started"))
+    lab.results |= TRAINED | {"hosts": {n: lab.results["hosts"][n] for n in hosts.split(",")}}
+    code, found = lab.doctor(*words, "--hosts", hosts)
+    [note] = found["notes"]
+    assert note.startswith("MPI was not tested between") and "ARIGNOTE_CONNECT=direct" in note
+    assert (code, with_mpi.hosts) == (0, [[]])
 
 
 @pytest.mark.parametrize(
@@ -233,6 +244,7 @@ def test_a_crash_of_the_usual_checks_does_not_skip_the_speed_measurement(lab, mo
 
 @pytest.mark.parametrize("words", [[], ["--hosts", "a,b", "--set", "launch.launcher=mpirun"]])
 @pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.usefixtures("mpi_allowed")
 def test_train_also_runs_the_usual_checks_without_ssh(lab, monkeypatch, words, fails):
     def examine(*_, **__):
         if fails:
@@ -366,6 +378,7 @@ def test_the_speed_is_not_measured_after_a_failed_check(lab):
 
 
 @pytest.mark.parametrize("option", ["launch.launcher=mpirun", "launch.servers=1"])
+@pytest.mark.usefixtures("mpi_allowed")
 def test_the_speed_is_measured_over_mpi_if_the_checks_were(lab, monkeypatch, tmp_path, option):
     launched = []
 
