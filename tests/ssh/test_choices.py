@@ -36,9 +36,7 @@ TWO = {"hosts": ["a", "b"], "workers": 2}
     ],
 )
 @pytest.mark.usefixtures("mpi_allowed")
-def test_the_choice_of_launcher_with_the_opt_out(
-    monkeypatch, settings, rule, with_mpi, without_mpi
-):
+def test_the_launcher_with_the_opt_out(monkeypatch, settings, rule, with_mpi, without_mpi):
     monkeypatch.setattr(job, "find_allocation", lambda: None)
     for found, expected in (("mpirun", with_mpi), (None, without_mpi)):
         monkeypatch.setattr(job, "find_mpirun", lambda _, found=found: found)
