@@ -32,7 +32,8 @@ def guarded_hosts(settings: Launch) -> list[str]:
 
 def lacks_opt_out(settings: Launch) -> bool:
     """Return whether an MPI launch with these settings needs the opt-out, which is not set."""
-    return bool(guarded_hosts(settings)) and not has_opted_out()
+    has_hosts = settings.hosts or settings.hostfile
+    return bool(has_hosts and not has_opted_out() and guarded_hosts(settings))
 
 
 def require_opt_out(settings: Launch, *, action: str = "set", instead: str = "") -> None:

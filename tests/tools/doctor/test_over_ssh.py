@@ -157,6 +157,7 @@ def test_the_opt_out_allows_an_mpi_test_between_the_hosts(lab, with_mpi):
 @pytest.mark.parametrize("hosts", ["a,b", "b"])
 def test_mpi_is_only_tested_locally_without_the_opt_out(lab, with_mpi, monkeypatch, words, hosts):
     monkeypatch.delenv("ARIGNOTE_CONNECT")
+    monkeypatch.setattr("arignote.launch_common.mpi_guard.is_here", lambda _: False)
     monkeypatch.setattr(self_test, "try_training", lambda _: pytest.fail("MPI was started"))
     lab.results |= TRAINED | {"hosts": {n: lab.results["hosts"][n] for n in hosts.split(",")}}
     code, found = lab.doctor(*words, "--hosts", hosts)
