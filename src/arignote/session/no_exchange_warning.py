@@ -7,6 +7,7 @@ never call Arignote. This module therefore imports no package that torch has not
 from __future__ import annotations
 
 import atexit
+import json
 import os
 import sys
 import time
@@ -15,13 +16,16 @@ from contextlib import suppress
 from pathlib import Path
 from traceback import walk_stack
 from types import ModuleType
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from arignote.base import control, wording
+from arignote.base.env_vars import HOSTS_VARIABLE
+from arignote.base.errors import UserError, sentences
 from arignote.base.log import on_own_line
+from arignote.base.mpi_advice import how_to_use_mpi
 from arignote.session.record import of_process, verdict
 
 _SPEAKER = 1
@@ -119,16 +123,35 @@ def _at_end() -> None:
 def _is_alone() -> bool:
     if verdict(of_process) != "no exchange":
         return False
-    return not (_may_have_used_torch() or _may_have_used_mpi())
+    return not (_may_have_used_torch() or (_may_have_used_mpi() and not _is_over_ssh()))
+
+
+def _is_over_ssh() -> bool:
+    """Return whether the run was launched over ssh, where MPI connects no worker to another."""
+    return HOSTS_VARIABLE in os.environ
 
 
 def _say() -> None:
     global _said
+    if _is_over_ssh() and _may_have_used_mpi():
+        _stop_for_mpi()
     of_process.has_warned = True
     if _calls_arignote():
         _said = wording.NOT_ATTACHED
     _said = _said or (wording.NO_WRAPPER if _had_other_group else why_no_group())
     sys.stderr.write(on_own_line(f"arignote: {wording.alone(_said)}\n"))
+
+
+def _stop_for_mpi() -> NoReturn:
+    from arignote.base import failure
+
+    hosts = json.loads(os.environ[HOSTS_VARIABLE])
+    problem = (
+        "the workers are not training together, because the script uses MPI, which cannot connect "
+        "workers that were launched over ssh."
+    )
+    advice = how_to_use_mpi(sum(workers for _, workers in hosts), len(hosts))
+    failure.report_and_exit(UserError(sentences(problem, advice)), _SPEAKER)
 
 
 def _may_have_used_torch() -> bool:
@@ -154,9 +177,9 @@ def _may_have_used_mpi() -> bool:
     mpi = sys.modules.get("mpi4py.MPI")
     if mpi is None:
         return False
-    if not _has_joined:
+    if not (_has_joined or _is_over_ssh()):
         return True
-    # We have imported mpi4py ourselves, so it only counts if another module refers to it.
+    # We or Lightning may have imported mpi4py, so it only counts if another module refers to it.
     return any(
         value is mpi or value is mpi.COMM_WORLD or value is sys.modules["mpi4py"]
         for name, module in list(sys.modules.items())
