@@ -72,6 +72,16 @@ def _routable(addresses: Iterable[str]) -> list[str]:
     ]
 
 
+def _new_identity() -> Identity:
+    try:
+        return new_identity()
+    except ImportError as error:
+        raise UserError(
+            f"Arignote needs the cryptography package to connect several hosts ({error}). Run "
+            "`pip install cryptography`."
+        ) from None
+
+
 class ConnectionPlan:
     """Connects the hosts for one start or restart of the workers.
 
@@ -89,7 +99,7 @@ class ConnectionPlan:
         self.mode = asked if asked in (DIRECT, TUNNEL) else AUTO
         self.masters: dict[str, Master] = {}
         self.tunnels: list[Tunnel] = []
-        self._identity = new_identity() if self._all[1:] else Identity("", "")
+        self._identity = _new_identity() if self._all[1:] else Identity("", "")
         self._gates: list[Gate] = []
         self._blocked: list[tuple[int, int]] = []
         """The pairs of hosts, by index, of which the later one cannot reach the earlier one."""

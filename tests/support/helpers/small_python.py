@@ -11,7 +11,16 @@ from packaging.requirements import Requirement
 
 import arignote
 
-OF_LAUNCHER = ("click", "psutil", "pydantic", "xxhash", "nvidia-ml-py", "tomli", "tomli-w")
+OF_LAUNCHER = (
+    "click",
+    "cryptography",
+    "psutil",
+    "pydantic",
+    "xxhash",
+    "nvidia-ml-py",
+    "tomli",
+    "tomli-w",
+)
 
 
 def make(folder, python=sys.executable, packages=OF_LAUNCHER):
