@@ -11,11 +11,12 @@ PROGRAM = Path(__file__).parents[2] / "support/worker_checks/evaluating.py"
 FIXED = "trickle:one_in=15,delay=2"
 OF_ALL_FRAMEWORKS = (
     *("triggers", "other_modules_and_habits", "evaluates_soon_after_a_load"),
-    *("only_the_first_host_evaluates", "uneven_validation_sets"),
+    *("only_the_first_host_evaluates", "uneven_validation_sets", "drops_a_forward_pass"),
 )
 OF_DDP = (
     *("accumulates", "loses_no_update", "keeps_extra_bits", "updates_master_weights"),
-    *("leaves_loaded_weights", "broadcasts_buffers"),
+    *("leaves_loaded_weights", "broadcasts_buffers", "one_worker_cannot_average"),
+    "leaves_an_average_after_small_edits",
 )
 slow = pytest.mark.slow
 

@@ -144,6 +144,56 @@ def other_modules_and_habits():
     assert are_equal(loop.evaluate()) and loop.averagings == early + 1
 
 
+def drops_a_forward_pass():
+    loop = Loop().train()
+    loop.loss().item()
+    assert are_equal(loop.evaluate()) and loop.averagings == 1
+    # An in-place operation replaces the autograd node of a view.
+    outputs = loop.train().model(loop.inputs(0)[None])
+    loss = (outputs if IS_SHARDED else outputs.tanh_()).sum()
+    del outputs
+    loop.model.eval()
+    assert loop.averagings == 1
+    del loss
+    assert are_equal(loop.evaluate()) and loop.averagings == 2
+    loop.train()
+
+
+def one_worker_cannot_average():
+    """The first worker stays away from collectives until the others have evaluated."""
+    loop = Loop()
+    for obstacle in "loaded", "pending":
+        backup = copy.deepcopy(loop.train().module.state_dict())
+        loss = loop.loss()
+        if RANK or obstacle == "loaded":
+            del loss
+        if not RANK and obstacle == "loaded":
+            loop.module.load_state_dict({name: -one for name, one in backup.items()})
+        loop.evaluate()
+        Path(f"{obstacle}-{RANK}").touch()
+        wait_for_file(f"{obstacle}-{SIZE - 1}")
+        loop.module.load_state_dict(backup)
+    assert loop.averagings == 0
+
+
+def leaves_an_average_after_small_edits():
+    """The script shrinks its weights after each step, and its EMA is within one step of them."""
+    loop = Loop(optimizer=torch.optim.SGD)
+
+    def shrink():
+        for weight in loop.module.parameters():
+            weight.data.mul_(1 - 1e-5)
+
+    assert are_equal(loop.train(8, after_step=shrink).evaluate())
+    earlier = copy.deepcopy(loop.train(7, after_step=shrink).module)
+    loop.train(1, after_step=shrink)
+    for weight, old in zip(loop.module.parameters(), earlier.parameters(), strict=True):
+        weight.data.lerp_(old.data, 0.2)
+    average = flat(loop.module)
+    loop.model.eval()
+    assert torch.equal(flat(loop.module), average)
+
+
 def accumulates():
     """An epoch may end between two steps, and a worker may leave a collective before the others."""
     loop = Loop().train()

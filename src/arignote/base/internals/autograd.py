@@ -51,6 +51,14 @@ def function_of(node: Any) -> type | None:
     return getattr(node, "_forward_cls", None)
 
 
+def nodes_of_output(tensor: torch.Tensor) -> tuple[Any, ...]:
+    """Return the autograd nodes that a backward pass through `tensor` needs first, if any.
+
+    An in-place operation replaces the node of a view, but keeps the node of its base.
+    """
+    return tuple(filter(None, (tensor.grad_fn, getattr(tensor._base, "grad_fn", None))))
+
+
 def has_tensor_hooks(parameter: torch.Tensor) -> bool:
     """Return whether `parameter` has a `register_hook` hook. If torch cannot tell, assume so."""
     return not works("hooks") or bool(parameter._backward_hooks)

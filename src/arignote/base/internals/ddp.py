@@ -123,6 +123,9 @@ class Reducer(Protocol):
     def before_forward(self, inputs: Any) -> None:
         """Handle the start of a forward pass that has gradients enabled."""
 
+    def after_forward(self, outputs: Any) -> None:
+        """Handle the outputs of a forward pass that has gradients enabled."""
+
     def before_inference(self) -> None:
         """Handle the start of a forward pass without gradients."""
 
@@ -284,6 +287,14 @@ def patches_of_ddp(
 
         return not_compiled(before_forward)
 
+    def wrap_outputs(original: Any) -> Any:
+        def after_forward(ddp: Any, outputs: Any) -> Any:
+            if type(vars(ddp).get("reducer")) is _StandIn and torch.is_grad_enabled():
+                ddp.reducer.ours.after_forward(outputs)
+            return original(ddp, outputs)
+
+        return functools.wraps(original)(not_compiled(after_forward))
+
     def around_backward(original: Any, tensors: Any, *arguments: Any, **options: Any) -> None:
         for reducer in list(awaiting_backward):
             reducer.before_backward(tensors)
@@ -297,6 +308,7 @@ def patches_of_ddp(
         Patch(_ddp, "__init__", wrap_constructor),
         Patch(_ddp, "_ddp_init_helper", wrap_helper),
         Patch(_ddp, "_pre_forward", wrap_forward),
+        Patch(_ddp, "_post_forward", wrap_outputs),
     ]
 
 

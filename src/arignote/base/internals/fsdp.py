@@ -151,6 +151,19 @@ def before_outermost_forward(hook: Callable[[Any, Any], None]) -> None:
     registry.replace(owner, "_root_pre_forward", root_pre_forward)
 
 
+def after_outermost_forward(hook: Callable[[Any, Any], None]) -> None:
+    """Call `hook(module, outputs)` at the end of a forward pass, if this torch allows it."""
+
+    def around(original: Any, state: Any, outputs: Any) -> Any:
+        if state._state_ctx.iter_forward_root is state:
+            hook(state._modules[0], outputs)
+        return original(state, outputs)
+
+    owner = import_module(f"{_PRIVATE}._fsdp_state").FSDPState
+    if hasattr(owner, "_register_pre_backward_hook"):
+        replace_method(owner, "_register_pre_backward_hook", around)
+
+
 def after_reductions(hook: Callable[[Any], None]) -> None:
     """Call `hook(root_module)` after FSDP's `wait_for_gradient_reduction`, if torch has it."""
 

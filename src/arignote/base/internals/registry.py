@@ -50,7 +50,12 @@ REASONS: dict[str, dict[str, str]] = {
         "*scatter* *send* *recv* new_group destroy_process_group async_save "
         "_new_process_group_helper",
     },
-    "Notice when the script starts to evaluate": {"Module": "train", "DeepSpeedEngine": "forward"},
+    "Notice when the script starts to evaluate": {
+        "Module": "train",
+        _DDP: "_post_forward",
+        "FSDPState": "_register_pre_backward_hook",
+        "DeepSpeedEngine": "forward",
+    },
     "Measure batch sizes and waiting times, and check that the workers get different batches": {
         "*DataLoaderIter": "_next_data",
         "Work": "wait",

@@ -101,6 +101,11 @@ class Reducer:
         if (steps := self.steps) is not None:
             steps.before_forward(inputs)
 
+    def after_forward(self, outputs: Any) -> None:
+        """Report the outputs of a forward pass with gradients, which the script may drop."""
+        if self._steps is not None and self._steps.evaluations is not None:
+            self._steps.evaluations.pending.end(outputs)
+
     def before_inference(self) -> None:
         """Report a forward pass without gradients, which may start an evaluation."""
         if (steps := self.steps) is not None and steps.evaluations is not None:

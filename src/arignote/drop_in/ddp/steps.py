@@ -186,7 +186,7 @@ class Steps(EntryPoint):
         self._pass.begun = None
         session.loops.is_in_step = True
         if self.evaluations is not None:
-            self.evaluations.awaits_backward = False
+            self.evaluations.pending.clear()
         if self._divided is not None:
             self._divided.on_pass()
         if self._is_expecting:
@@ -251,7 +251,7 @@ class Steps(EntryPoint):
         record = self.session.record
         self.optimizers.after_step(step.optimizer)
         if self.evaluations is not None:
-            self.evaluations.awaits_backward = False
+            self.evaluations.pending.clear()
         self._pass.end()
         if not step.runs_rule:
             return

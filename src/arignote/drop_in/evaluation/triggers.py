@@ -20,6 +20,7 @@ import torch
 from torch import nn
 
 from arignote.base import internals
+from arignote.drop_in.evaluation.pending import PendingPasses
 from arignote.drop_in.evaluation.quantized_sum import QuantizedSum
 from arignote.drop_in.evaluation.vote import Place, Votes
 from arignote.drop_in.tracking import collectives, eval_calls
@@ -85,8 +86,8 @@ class Evaluations:
         number: the model's id in `checks/journal.py`.
 
     Attributes:
-        awaits_backward: whether the last forward pass with gradients may still get its backward
-            pass. The owner resets it in each backward pass and each step.
+        pending: the forward passes that may still get a backward pass. The owner reports their
+            outputs, and clears it in each backward pass and each step.
         listener: the owner removes it when the rule ends.
     """
 
@@ -98,10 +99,11 @@ class Evaluations:
         self._rule, self._slots, self._progress, self._number = rule, slots, progress, number
         self._own = progress.journal.own
         self._votes = _votes_of(progress)
-        self.awaits_backward = False
+        self.pending = PendingPasses()
         self._first_step = rule.steps
-        self._frequencies: dict[float, Frequency] = defaultdict(Frequency)
-        """The keys are `_FORWARD`, or the evaluated module's share of the trained parameters."""
+        self._frequencies: dict[tuple[float, bool], Frequency] = defaultdict(Frequency)
+        """The keys are `_FORWARD` or the evaluated module's share of the trained parameters, and
+        whether a backward pass was pending."""
         self._averagings = 0
         self._averaged_at = self._own.position.passes, rule.steps
         self._last_vote: Place | None = None
@@ -109,7 +111,7 @@ class Evaluations:
 
     def before_forward(self) -> None:
         """Record the start of a forward pass with gradients."""
-        self.awaits_backward = True
+        self.pending.begin()
         self._own.forwards += 1
         if self._votes.reports_forwards:
             self._progress.journal.exchange()
@@ -129,9 +131,10 @@ class Evaluations:
         model, rule, own = self._model(), self._rule, self._own
         # Exit handlers and forked children may evaluate too, but cannot reach the other workers.
         is_running = collectives.progress is self._progress and os.getpid() == process().pid
-        if model is None or self.awaits_backward or not is_running:
+        if model is None or not is_running:
             return
-        if self._frequencies[trigger].is_habit(rule.steps - self._first_step):
+        is_pending = bool(self.pending)
+        if self._frequencies[trigger, is_pending].is_habit(rule.steps - self._first_step):
             return
         # A worker that has skipped all steps since the last averaging must still vote.
         if (own.position.passes, rule.steps) == self._averaged_at:
@@ -141,7 +144,8 @@ class Evaluations:
             return
         # Later steps could not write to tensors that were created in inference mode.
         with internals.untraced(), torch.inference_mode(False), torch.no_grad():
-            if not model.can_average():
+            if is_pending or not model.can_average():
+                self._votes.decline(place)
                 return
             self._last_vote = place
             has_stepped = rule.steps != self._averaged_at[1]

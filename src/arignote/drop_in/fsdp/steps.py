@@ -6,10 +6,14 @@ The rule runs in a session among *peers*, the workers that hold the same shard o
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+import weakref
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
+from torch import nn
+from torch.distributed.fsdp import FSDPModule
 
 from arignote.base import accelerator, internals, rule_names
 from arignote.base.internals.fsdp import is_creating_state, is_gathered
@@ -23,6 +27,7 @@ from arignote.drop_in.fsdp.gradients import NewGradients, stop_for_uneven_gradie
 from arignote.drop_in.fsdp.shards import Places, Shard, ShardedModel
 from arignote.drop_in.tracking import optimizers
 from arignote.replica import views
+from arignote.replica.base import Replica
 from arignote.rules import bsp
 from arignote.rules.driver import uses_route
 from arignote.session.averaging import Averaging
@@ -69,6 +74,8 @@ class ShardedSteps(Steps):
         super().__init__(session)
         self.shards = shards
         self._places = Places(shards)
+        self.forwarded: set[weakref.ref[nn.Module]] = set()
+        """The models whose parameters FSDP may keep gathered for a backward pass."""
         self._has_read = False
         """Whether the session has seen the weights with which the running pass began."""
         self._loads = loads
@@ -132,8 +139,9 @@ class ShardedSteps(Steps):
 
         The optimizer step waits for this read, and would otherwise wait for the whole pass.
         """
+        self.forwarded.clear()
         if self.evaluations is not None:
-            self.evaluations.awaits_backward = False
+            self.evaluations.pending.clear()
         if self._has_read:
             return
         self._has_read = True
@@ -206,7 +214,19 @@ class ShardedSteps(Steps):
     def can_average(self) -> bool:
         self.follow_shards()
         # FSDP would go on using the gathered copy, which the averaging does not change.
-        return not any(is_gathered(shard.holder) for shard in self.shards) and super().can_average()
+        is_in_use = not self.forwarded and any(is_gathered(shard.holder) for shard in self.shards)
+        return not is_in_use and super().can_average()
+
+    @contextmanager
+    def averaging(self) -> Iterator[Replica]:
+        # No backward pass will follow. Resharding on only some ranks would make FSDP hang.
+        while self.forwarded:
+            model = self.forwarded.pop()()
+            for module in () if model is None else model.modules():
+                if isinstance(module, FSDPModule):
+                    module.reshard()
+        with super().averaging() as replica:
+            yield replica
 
     def ignores(self, step: Step) -> bool:
         # Only bsp allows a step within backward, and has averaged its gradient by then.

@@ -37,6 +37,7 @@ from arignote.session.record import of_process
 def install() -> None:
     """Install the hooks for FSDP's forward pass, the backward pass and optimizer steps."""
     internals_fsdp.before_outermost_forward(_before_forward)
+    internals_fsdp.after_outermost_forward(_after_forward)
     internals_fsdp.replace_method(FSDPModule, "unshard", _unshard)
     internals_fsdp.after_reductions(_after_reductions)
     internals.patch_of_backward(_backward).hold()
@@ -46,6 +47,8 @@ def install() -> None:
 def _unshard(original: Any, module: nn.Module, *arguments: Any, **options: Any) -> Any:
     if unit := unit_of(module):
         first_use.agree(unit.model)
+        for steps in _steps_of([unit.model]):
+            steps.forwarded.clear()  # The script now needs the gathered parameters itself.
     return original(module, *arguments, **options)
 
 
@@ -67,6 +70,15 @@ def _before_forward(module: nn.Module, inputs: Any) -> None:
         steps.session.module.training = module.training
         # Without a sharded root, each layer is a model, and the samples must count only once.
         steps.before_forward(inputs if steps.shards[0] in model.shards else ())
+        steps.forwarded.add(model.module)
+
+
+@internals.not_compiled
+def _after_forward(module: nn.Module, outputs: Any) -> None:
+    if (unit := unit_of(module)) and torch.is_grad_enabled():
+        for steps in _steps_of([unit.model]):
+            if steps.evaluations is not None:
+                steps.evaluations.pending.end(outputs)
 
 
 def _complete_loads(model: Model) -> None:

@@ -99,7 +99,7 @@ class Trickling:
         Args:
             check: compares the hosts' weights before the update.
         """
-        self.evaluations.awaits_backward = False
+        self.evaluations.pending.clear()
         self._masters.attach()
         try:
             meter().timed("exchange", self._before_update)
@@ -209,7 +209,9 @@ def _watch_passes() -> None:
 
 def _forward(original: Callable[..., T], engine: Any, /, *inputs: Any, **named: Any) -> T:
     _before_pass(engine, is_forward=True)
-    return original(engine, *inputs, **named)
+    outputs = original(engine, *inputs, **named)
+    _after_forward(engine, outputs)
+    return outputs
 
 
 def _backward(original: Callable[..., T], engine: Any, /, *more: Any, **named: Any) -> T:
@@ -223,11 +225,18 @@ def _before_pass(engine: Any, *, is_forward: bool) -> None:
         if trickling.engine() is not engine:
             continue
         if not is_forward:
-            trickling.evaluations.awaits_backward = False
+            trickling.evaluations.pending.clear()
         elif torch.is_grad_enabled():
             trickling.evaluations.before_forward()
         else:
             trickling.evaluations.before_inference()
+
+
+@internals.not_compiled
+def _after_forward(engine: Any, outputs: Any) -> None:
+    for trickling in process().rules_without_session:
+        if trickling.engine() is engine and torch.is_grad_enabled():
+            trickling.evaluations.pending.end(outputs)
 
 
 def end_replaced(module: torch.nn.Module) -> None:
