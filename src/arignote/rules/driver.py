@@ -150,6 +150,10 @@ class Driver:
         """Continue `trickle` from the mean of the workers' weights; see `trickle/averaging.py`."""
         cast("Trickle", self._across_hosts)._average(replica, sum_, what)
 
+    def reload_average(self, replica: Replica) -> None:
+        """Give this worker the result of `average` again, before the rule's next step."""
+        cast("Trickle", self._across_hosts)._reload_average(replica)
+
     def free(self) -> None:
         """Free a finished rule's state, since the script may keep a reference to the rule."""
         for name in vars(self._rule).keys() - {"options", "recorder", "steps"}:

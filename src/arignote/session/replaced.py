@@ -76,6 +76,8 @@ class ReplacedWeights:
         """The step and the size of each change that the workers may not have compared yet."""
         self._overwrites = 0
         self._loaded: list[Part] = []
+        self._unaveraged_sums: list[torch.Tensor] = []
+        """The sum of each parameter before `averaging`, which also covers unsampled elements."""
         self._forget()
 
     def _remember(self) -> None:
@@ -178,11 +180,21 @@ class ReplacedWeights:
     @contextmanager
     def averaging(self) -> Iterator[None]:
         """Mark a block in which the rule changes the weights between two steps."""
-        before = self._probe.read()
+        before, sums = self._probe.read(), self._sums()
         yield
         self._remember()
         self._early = None
-        self._unaveraged = before
+        self._unaveraged, self._unaveraged_sums = before, sums
+
+    def has_undone_averaging(self) -> bool:
+        """Return whether the script has restored exactly the weights from before `averaging`."""
+        if self._unaveraged is None:
+            return False
+        is_alike = torch.equal(self._probe.read().get(), self._unaveraged.get())
+        return is_alike and all(map(torch.equal, self._sums(), self._unaveraged_sums))
+
+    def _sums(self) -> list[torch.Tensor]:
+        return [real(one.detach()).sum(dtype=torch.float32) for one in self._tensors.values()]
 
     def _follow_rule(self, before: Reading) -> None:
         """Update the baseline so that changes since `before` are not attributed to the script."""

@@ -43,9 +43,10 @@ class LocalWeights:
 
     def __init__(self, replica: ModuleReplica, rule: Rule) -> None:
         self._replica = replica
+        self._driver = Driver(rule)
         self._is_first_worker = rule.comm.rank == 0
         self.replaced = None
-        if Driver(rule).follows_script:
+        if self._driver.follows_script:
             self.replaced = ReplacedWeights(replica, rule)
         self.masters = MasterWeights(replica.trained)
         self._overwrites = OverwriteCheck(replica.module, replica.trained, self.masters)
@@ -90,6 +91,9 @@ class LocalWeights:
         Args:
             optimizer: None if the script has skipped the step, or the optimizer is not tracked yet.
         """
+        if self.replaced is not None and self.replaced.has_undone_averaging():
+            with self.averaging():
+                self._driver.reload_average(self._replica)
         if optimizer is not None:
             self.masters.before_update(optimizer)
         if self.replaced is not None and self.replaced.before_step(runs_rule=runs_rule):

@@ -16,7 +16,7 @@ OF_ALL_FRAMEWORKS = (
 OF_DDP = (
     *("accumulates", "loses_no_update", "keeps_extra_bits", "updates_master_weights"),
     *("leaves_loaded_weights", "broadcasts_buffers", "one_worker_cannot_average"),
-    "leaves_an_average_after_small_edits",
+    *("leaves_an_average_after_small_edits", "keeps_an_edit_of_a_restored_backup"),
 )
 slow = pytest.mark.slow
 
@@ -56,6 +56,7 @@ def test_several_workers_on_a_host(cli):
 )
 def test_slices(cli, hosts, rule):
     cases = ["loses_no_update", "uneven_validation_sets", "only_the_first_host_evaluates"]
+    cases += ["loses_no_update_with_a_backup"]
     if hosts == "abcd":
         cases += ["loses_no_update_with_shares", "others_wait_for_a_file"]
     run(cli, hosts, rule, "ddp", *cases)

@@ -222,7 +222,7 @@ def gradient_of(step, rank):
 
 
 @patch.object(quantized_sum, "BITS", 32)
-def loses_no_update(shares=False):
+def loses_no_update(shares=False, restores=False):
     """Workers skip steps at random. Without quantization, the mean has every update they made."""
     loop = Loop(Linear(), optimizer=torch.optim.SGD)
     loop.loss = lambda: loop.model(gradient_of(loop.count, RANK).to(DEVICE))
@@ -238,9 +238,25 @@ def loses_no_update(shares=False):
         return skipped
 
     for count in 2, 7, 5, 6, 9, 8, 5, 11:
-        loop.train(count, skips).model.eval()
+        backup = copy.deepcopy(loop.train(count, skips).module.state_dict())
+        loop.model.eval()
         torch.testing.assert_close(flat(loop.module), sum(gathered(total)), atol=1e-5, rtol=0)
         assert are_equal(flat(loop.module))
+        if restores:
+            loop.module.load_state_dict(backup)
+
+
+def loses_no_update_with_a_backup():
+    loses_no_update(restores=True)
+
+
+def keeps_an_edit_of_a_restored_backup():
+    loop = Loop().train()
+    backup = copy.deepcopy(loop.module.state_dict())
+    loop.model.eval()
+    backup["2.weight"][0, 1] = 3.0  # No sample includes this element.
+    loop.module.load_state_dict(backup)
+    assert loop.train(1).module[2].weight[0, 1] > 2.5
 
 
 def loses_no_update_with_shares():

@@ -10,6 +10,9 @@ With the symbols of `rules/trickle/__init__.py`, once all in-flight messages hav
     v_j  the remainder of its slice, which no worker's weights contain yet (`slices.py`)
 
 The caller supplies the sum, and may quantize its terms. Afterward, no update is left unsent.
+
+A script may back up x_i before the averaging, and restore it before the next step. That would lose
+the v_j, so `reload` then sets x_i to z again.
 """
 
 from __future__ import annotations
@@ -50,13 +53,38 @@ def average(rule: Rule, state: State, replica: Replica, sum_: Sum, what: str) ->
         rule._agree_on_replaced(replica)
     first = 0
     for vector, tensors in weights.with_tensors(replica):
-        length = len(vector.common)
-        # One window at a time needs no copy of the model, wherever the state is.
-        starts = range(0, length, windows.ELEMENTS)
-        parts = [range(start, min(start + windows.ELEMENTS, length)) for start in starts]
+        parts = _windows_of(vector)
         work = partial(_average_window, rule, transport, sum_, vector, tensors, first, parts)
         vector.update(parts, work)
-        first += length
+        first += len(vector.common)
+
+
+def reload(state: State, replica: Replica) -> None:
+    """Give this worker the result of the last `average` again. No round may have run since."""
+    for vector, tensors in state.weights.with_tensors(replica):
+        parts = _windows_of(vector)
+        vector.update(parts, partial(_reload_window, vector, tensors, parts))
+
+
+def _windows_of(vector: Vector) -> list[range]:
+    # One window at a time needs no copy of the model, wherever the state is.
+    length = len(vector.common)
+    starts = range(0, length, windows.ELEMENTS)
+    return [range(start, min(start + windows.ELEMENTS, length)) for start in starts]
+
+
+@torch.no_grad()
+def _reload_window(
+    vector: Vector,
+    tensors: Sequence[Tensor],
+    parts: Sequence[range],
+    number: int,
+    common: Tensor,
+    _: Tensor,
+) -> None:
+    chunk = Chunk()
+    chunk.append(parts[number], vector.bounds.tolist())
+    chunk.write(tensors, common.to(vector.dtype))
 
 
 @torch.no_grad()
