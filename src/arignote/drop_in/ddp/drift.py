@@ -31,6 +31,7 @@ from arignote.base.internals.reducer import Wrapper
 from arignote.comm.waiting import say
 from arignote.drop_in.checks.same_optimizers import OptimizerCheck
 from arignote.drop_in.checks.weight_check import Layout, Values, differing, sample_of
+from arignote.drop_in.ddp.missed_gradients import unfrozen_names
 from arignote.drop_in.qsgd.start import broadcast_differing_
 from arignote.replica.probe import can_sample
 
@@ -72,7 +73,6 @@ class Drift:
         self._wrapper = wrapper
         self._ranks = dist.get_process_group_ranks(wrapper.group)
         self._names = set(reducer.parameters_of_reducer(wrapper.ddp))
-        self._each = min(max(_ELEMENTS // len(self._names), _OF_EACH[0]), _OF_EACH[1])
         this = weakref.proxy(self)
         self._optimizers = OptimizerCheck(
             self._ranks,
@@ -158,14 +158,16 @@ class Drift:
         return {name: parameter for name, parameter in named if name in self._names}
 
     def _sample(self) -> tuple[Layout, Tensor]:
-        layout, values = sample_of(self.parameters(), self._each, self._wrapper.device)
+        each = min(max(_ELEMENTS // len(self._names), _OF_EACH[0]), _OF_EACH[1])
+        layout, values = sample_of(self.parameters(), each, self._wrapper.device)
         # The all-reduce needs the same size on all workers, whatever the script has replaced.
-        padding = len(self._names) * self._each - len(values)
+        padding = len(self._names) * each - len(values)
         return layout, torch.nn.functional.pad(values, (0, padding))
 
     def _send(self) -> None:
         self._next = self.passes + self._interval
         self._interval = min(2 * self._interval, _RARELY)
+        self._names |= unfrozen_names(self._wrapper.ddp)
         layout, now = self._sample()
         earlier, self._after_step = self._after_step, None
         samples = [now, earlier[1] if earlier is not None and earlier[0] == layout else now]

@@ -2,11 +2,17 @@
 
 Building a new reducer would drop the script's communication hook, and fail for unfrozen parameters
 that are unused. So we pass these gradients to qsgd's hook as extra buckets, after DDP's own.
+
+All workers must begin and end this in the same pass, or their collectives would not match. A worker
+announces such a change in the store before its backward pass. Once DDP's buckets are complete,
+every worker has begun that pass, so a missing announcement will never come. Other passes send
+nothing.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -14,7 +20,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from arignote.base import accelerator
 from arignote.base.internals import reducer, reducer_passes
+from arignote.base.internals.ddp import default_store
 from arignote.drop_in.checks import stalls
 from arignote.drop_in.tracking import collectives, optimizers
 from arignote.drop_in.unsupported import stop
@@ -72,6 +80,32 @@ def to_average(
             f"{feature}. Wrap the model again after unfreezing them."
         )
     return unfrozen
+
+
+def announce_change(ddp: Any, passes: int) -> None:
+    """Announce that this worker begins or ends averaging unfrozen layers after `passes` passes."""
+    # Unlike `set`, this returns only when the store has the key.
+    default_store().add(_key(ddp, passes, dist.get_rank()), 1)
+
+
+def require_change_on_all(ddp: Any, passes: int) -> None:
+    """Stop unless all workers have announced the change. DDP must have finished its buckets."""
+    if reducer.feature_of_reducer(ddp):
+        return  # The script's own communication hook need not wait for all workers.
+    if accelerator.is_gpu(ddp.device):
+        collectives.watched(stalls.PASS, partial(accelerator.wait_for_stream, ddp.device))
+    keys = [_key(ddp, passes, rank) for rank in dist.get_process_group_ranks(ddp.process_group)]
+    # The store may have ended with the script of worker 0.
+    with suppress(dist.DistError):
+        if not default_store().check(keys):
+            stop(
+                f"{_UNFROZEN}, but in backward pass {passes + 1:,}, only some workers train these "
+                "layers. Freeze and unfreeze the same layers on all workers at the same step."
+            )
+
+
+def _key(ddp: Any, passes: int, rank: int) -> str:
+    return f"arignote/unfrozen/{ddp.process_group.group_name}/{passes}/{rank}"
 
 
 @torch.no_grad()

@@ -47,6 +47,14 @@ def watch_frozen(ddp: Any) -> None:
         _passes_of(ddp)
 
 
+def unfrozen_names(ddp: Any) -> set[str]:
+    """Return the names of the parameters that all workers have unfrozen and trained so far."""
+    passes = _of_reducer.get(ddp.reducer)
+    if passes is None or not passes.averaged_late:
+        return set()
+    return {name for name, one in ddp.module.named_parameters() if id(one) in passes.averaged_late}
+
+
 def _passes_of(ddp: Any) -> _Passes:
     if ddp.reducer not in _of_reducer:
         _of_reducer[ddp.reducer] = passes = _Passes(ddp)
@@ -62,13 +70,20 @@ class _Passes:
     def __init__(self, ddp: Any) -> None:
         self._ddp = weakref.ref(ddp)
         self._trained, self._frozen = reducer_passes.split_parameters(ddp)
-        self._handles: list[Any] = [_patch_of_expected_passes.hold()]
+        self._handles: list[Any] = [_patch_of_expected_passes.hold(), _patch_of_backward.hold()]
         self._nodes: dict[int, Any] = {}
         """The hooked gradient accumulators by parameter id. Autograd does not keep them alive."""
         self._is_started = False
         self._has_all_hooks = False
         self._is_expected = False
         self._unfrozen: list[nn.Parameter] = []
+        self.averaged_late: set[int] = set()
+        """The ids of the unfrozen parameters whose gradients have been averaged."""
+        self._was_late = False
+        """Whether the last synchronizing pass has averaged any of them."""
+        self._number = 0
+        """The number of earlier passes. A forward pass without a backward pass does not count."""
+        self._has_backward = False
         self._arrived: set[int] = set()
         """The ids of the parameters that got a gradient in the synchronizing pass."""
         self._used: set[int] = set()
@@ -81,7 +96,7 @@ class _Passes:
         """Begin to follow the backward passes, which costs a little time for each parameter."""
         if not self._is_started:
             self._is_started = True
-            self._handles += [_patch_of_backward.hold(), _patch_of_forward.hold()]
+            self._handles.append(_patch_of_forward.hold())
             self._used = {id(one) for one in self._trained if one.grad is not None}
         # DDP keeps the accumulators alive, but we can only get them from trainable parameters.
         for parameter in filter(_requires_grad, (*self._trained, *self._unfrozen)):
@@ -103,10 +118,14 @@ class _Passes:
     def expect(self) -> None:
         """Record that the reducer will synchronize the next backward pass."""
         has_begun, self._unfrozen = bool(self._unfrozen), []
+        self._number += self._has_backward
+        self._has_backward = False
         if any(map(_requires_grad, self._frozen)):
             self._unfrozen = late_gradients.to_average(
                 self._ddp(), self._trained, self._frozen, has_begun=has_begun
             )
+        if bool(self._unfrozen) != self._was_late:
+            late_gradients.announce_change(self._ddp(), self._number)
         if self._unfrozen or (self._is_started and not self._has_all_hooks):
             self.start()
         self._is_expected = self._is_started
@@ -122,18 +141,25 @@ class _Passes:
 
     def after_backward(self, backward: Callable[..., None]) -> None:
         """Complete the pass if it synchronizes, and if it has reached this module."""
+        self._has_backward = True
         if not (self._is_expected and self._arrived):
             return
         self._is_expected = False
         ddp: Any = self._ddp()
         has_own_search = ddp.find_unused_parameters or ddp.static_graph or reducer.has_joined(ddp)
-        if not has_own_search and any(map(_requires_grad, self._trained)):
-            self._finish_reducer(ddp, backward)
+        has_changed, self._was_late = bool(self._unfrozen) != self._was_late, bool(self._unfrozen)
+        if not has_own_search and (has_changed or any(map(_requires_grad, self._trained))):
+            self._finish_reducer(ddp, backward, has_changed=has_changed)
+        elif has_changed and not self._arrived.isdisjoint(map(id, self._trained)):
+            late_gradients.require_change_on_all(ddp, self._number)
         self._used.clear()
         if self._unfrozen:
             late_gradients.average(ddp, self._frozen, self._unfrozen)
+            self.averaged_late.update(map(id, self._unfrozen))
 
-    def _finish_reducer(self, ddp: Any, backward: Callable[..., None]) -> None:
+    def _finish_reducer(
+        self, ddp: Any, backward: Callable[..., None], *, has_changed: bool
+    ) -> None:
         trained = self._trained
         missed = [index for index, one in enumerate(trained) if id(one) not in self._arrived]
         earlier = {
@@ -144,6 +170,8 @@ class _Passes:
         if missed:
             reducer_passes.mark_ready(ddp, missed, backward)
             self._skipped = {id(trained[index]) for index in missed}
+        if has_changed:
+            late_gradients.require_change_on_all(ddp, self._number)
         users = torch.ones(len(trained), dtype=torch.int32, device=ddp.device)
         if earlier:
             users[list(earlier)] = 0

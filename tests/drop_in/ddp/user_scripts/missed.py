@@ -1,6 +1,7 @@
 """Train with unused or unfrozen parameters, and compare with one process: `missed.py CASE...`."""
 
 import copy
+import gc
 import os
 import sys
 from contextlib import nullcontext
@@ -128,6 +129,55 @@ def left_alone():
             ddp(*batch(step, 0, RANK)).backward()
             optimizer.step()
         assert (net.body.weight.grad is None) == bool(RANK)
+
+
+def weights_are_equal(module):
+    weights = nn.utils.parameters_to_vector(module.parameters()).detach()
+    dist.broadcast(first := weights.clone(), 0)
+    return torch.equal(first, weights)
+
+
+def train(ddp, optimizer, steps, before_step=lambda step: None):
+    for step in range(steps):
+        before_step(step)
+        ddp.zero_grad()
+        ddp(*batch(step, 0, RANK)).backward()
+        optimizer.step()
+
+
+def replaced_optimizer():
+    """The optimizer that held the unfrozen layer is garbage-collected on only one worker."""
+    ddp = DistributedDataParallel(net := only_head())
+    net.body.requires_grad_(True)
+    optimizers = [torch.optim.SGD(net.parameters(), 0.1)]
+    train(ddp, optimizers[0], 2)
+    del optimizers[:RANK]
+    gc.collect()
+    train(ddp, torch.optim.SGD(net.head.parameters(), 0.1), 2)
+    dist.broadcast(first := net.body.weight.grad.clone(), 0)
+    assert torch.equal(first, net.body.weight.grad)
+
+
+def unfrozen_layer_drifts():
+    def before_step(step):
+        net.body.requires_grad_(step > 0)
+        if step == 0 and RANK == 0:
+            ddp(*batch(0, 0, 0))  # This must not count as a pass.
+        if step == 5:
+            net.body.bias.data += RANK
+
+    ddp = DistributedDataParallel(net := only_head())
+    train(ddp, torch.optim.SGD(net.parameters(), 0.01), 20, before_step)
+    assert weights_are_equal(net)
+
+
+def unfrozen_in_different_steps():
+    ddp = DistributedDataParallel(net := only_head())
+    optimizer = torch.optim.SGD(net.parameters(), 0.1)
+    try:
+        train(ddp, optimizer, 9, lambda step: net.body.requires_grad_(step >= 4 + RANK))
+    except RuntimeError:
+        os._exit(0)  # Worker 0 has stopped.
 
 
 def error_of(net, context=lambda ddp: nullcontext(), layer="body"):
