@@ -15,6 +15,7 @@ a network round trip to every step of every script, and it fails with reentrant 
 from __future__ import annotations
 
 import weakref
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
@@ -33,6 +34,8 @@ from arignote.drop_in.tracking import collectives
 
 _of_reducer: weakref.WeakKeyDictionary[Any, _Passes] = weakref.WeakKeyDictionary()
 _requires_grad = attrgetter("requires_grad")
+_MOST_COUNTS = 4
+"""How many counts may be in flight. Each takes several round trips, and so may outlast a step."""
 
 
 def allow_unused(ddp: Any) -> None:
@@ -90,7 +93,7 @@ class _Passes:
         """The ids of the parameters that got a gradient since the last synchronization."""
         self._skipped: set[int] = set()
         """The ids of the parameters that a backward pass has missed since the last forward pass."""
-        self._counting: Any = None
+        self._counting: deque[Any] = deque()
 
     def start(self) -> None:
         """Begin to follow the backward passes, which costs a little time for each parameter."""
@@ -175,21 +178,21 @@ class _Passes:
         users = torch.ones(len(trained), dtype=torch.int32, device=ddp.device)
         if earlier:
             users[list(earlier)] = 0
-        self._wait()
+        self._wait(_MOST_COUNTS - 1)
         with collectives.within_rule():
-            self._counting = dist.all_reduce(users, group=ddp.process_group, async_op=True)
+            self._counting.append(dist.all_reduce(users, group=ddp.process_group, async_op=True))
         if earlier:
-            self._wait()
+            self._wait(0)
             counts = users.tolist()
             for index, gradient in earlier.items():
                 if not counts[index]:
                     trained[index].grad = gradient
 
-    def _wait(self) -> None:
-        if self._counting is not None:
+    def _wait(self, left: int) -> None:
+        """Wait until at most `left` counts are in flight."""
+        while len(self._counting) > left:
             with collectives.within_rule():
-                collectives.watched(stalls.PASS, self._counting.wait)
-            self._counting = None
+                collectives.watched(stalls.PASS, self._counting.popleft().wait)
 
 
 def _accumulator_of(parameter: nn.Parameter) -> Any:

@@ -5,6 +5,7 @@ import gc
 import os
 import sys
 from contextlib import nullcontext
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -71,6 +72,15 @@ def unused():
     compare(Net(), tolerant, parts=2)
     compare(Net(), lambda net: tolerant(net, gradient_as_bucket_view=True))
     compare(Net(), tolerant, lambda net, step: net.head.requires_grad_(step % 3 > 0))
+
+
+def all_used():
+    """A step without unused parameters waits neither for its own count nor for the last one."""
+    ddp = tolerant(nn.Linear(1, 1))
+    with patch.object(missed_gradients, "dist") as fake:
+        for _ in range(3):
+            ddp(torch.ones(1)).backward()
+    assert fake.all_reduce.call_count == 3 and not fake.all_reduce.return_value.wait.called
 
 
 def split_backward():
