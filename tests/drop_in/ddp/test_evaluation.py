@@ -65,7 +65,9 @@ def test_slices(cli, hosts, rule):
 @slow
 @pytest.mark.parametrize(("hosts", "rule"), [("ab", FIXED), ("aabb", "trickle")])
 def test_fsdp(cli, hosts, rule):
-    run(cli, hosts, rule, "fsdp", *OF_ALL_FRAMEWORKS, "loses_no_update")
+    cases = *OF_ALL_FRAMEWORKS, "loses_no_update_with_a_backup", "frozen_weights_diverge"
+    said = run(cli, hosts, rule, "fsdp", *cases)
+    assert said.count("the frozen weights of FSDP(Sequential) differ") == 1 and "0.bias" in said
 
 
 @slow

@@ -333,6 +333,14 @@ def broadcasts_buffers():
     loop.train()
 
 
+def frozen_weights_diverge():
+    """Only the frozen bias must be reported, and not the weight that is unfrozen later."""
+    layers = nn.Linear(9, 30).requires_grad_(False), nn.Linear(30, 1)
+    loop = Loop(nn.Sequential(*layers)).train(3)
+    layers[0].bias.detach().to_local().add_(RANK)
+    loop.train(20)
+
+
 def only_the_first_host_evaluates():
     loop = Loop()
     for waits in False, True, False, True:

@@ -60,7 +60,7 @@ class Layout(NamedTuple):
 
 
 def sample_of(
-    parameters: Mapping[str, nn.Parameter], each: int, device: torch.device
+    parameters: Mapping[str, torch.Tensor], each: int, device: torch.device
 ) -> tuple[Layout, torch.Tensor]:
     """Return up to `each` elements of every readable parameter, as a float32 vector on `device`."""
     tensors = {name: real(one.data) for name, one in parameters.items() if can_sample(one)}
@@ -182,15 +182,18 @@ class FrozenCheck:
         if self._taken:
             self._compare()
 
-    def _take(self) -> None:
+    def _parameters(self) -> dict[str, torch.Tensor]:
+        """Return the frozen and the trained parameters, which the script may have replaced."""
         module = self._module()
-        if module is None or self._is_over:
+        return {} if module is None else dict(module.named_parameters())
+
+    def _take(self) -> None:
+        if self._module() is None or self._is_over:
             self._mail.drop(self._key)  # The other workers still send samples.
             return
-        # The script may have replaced a parameter, so look them up again.
         parameters = {
             name: parameter
-            for name, parameter in module.named_parameters()
+            for name, parameter in self._parameters().items()
             if name in self._names and can_sample(parameter)
         }
         device = next((parameter.device for parameter in parameters.values()), None)
@@ -256,9 +259,8 @@ class FrozenCheck:
 
     def _is_certain(self, names: list[str]) -> bool:
         """Return whether `auto` has switched, and the tensors `names` hold no moving average."""
-        module = self._module()
-        if self._changes is None or module is None:
+        parameters = self._parameters()
+        if self._changes is None or not parameters:
             return False
-        parameters = dict(module.named_parameters())
         trained = (one for name, one in parameters.items() if name not in self._names)
         return not self._changes.may_be_average(names, parameters, trained)

@@ -18,6 +18,7 @@ from arignote.drop_in.fsdp.gradients import average_now, wire_dtype
 from arignote.drop_in.fsdp.shards import Shard
 
 if TYPE_CHECKING:
+    from arignote.drop_in.fsdp.frozen import FrozenShards
     from arignote.drop_in.fsdp.steps import ShardedSteps
 
 models: WeakKeyDictionary[Model, None] = WeakKeyDictionary()
@@ -126,6 +127,7 @@ class Model:
         """Whether the hosts have synchronized the initial weights."""
         self.has_run = False
         self.loads_seen = 0
+        self.frozen_check: FrozenShards | None = None
         self.steps: list[ShardedSteps] = []
         """One step tracker per session. Layers that are unfrozen later get another session."""
 

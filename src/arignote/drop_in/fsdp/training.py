@@ -24,6 +24,7 @@ from arignote.drop_in.checks.inputs import report_inputs
 from arignote.drop_in.checks.same_optimizers import OptimizerCheck
 from arignote.drop_in.evaluation.triggers import AVERAGES_TO_EVALUATE
 from arignote.drop_in.fsdp import first_use, hosts, with_qsgd
+from arignote.drop_in.fsdp.frozen import FrozenShards
 from arignote.drop_in.fsdp.loads import loads
 from arignote.drop_in.fsdp.model import Model, models, unit_of
 from arignote.drop_in.fsdp.shard_access import shard_access
@@ -146,6 +147,9 @@ def _end_pass(reached: Sequence[Model]) -> None:
     _start(reached)
     for steps in _steps_of(reached):
         steps.note_pass()
+    for model in reached:
+        if model.frozen_check is not None:
+            model.frozen_check.on_pass()
     for steps in _steps_of(reached):
         steps.average()
     for open_steps in optimizers.open_steps():
@@ -237,6 +241,9 @@ def _start_together(some: Sequence[Model]) -> None:
     steps = ShardedSteps(shards, some[0].loads_seen)
     for model in some:
         model.steps.append(steps)
+        # The check only needs a sample, so one shard of each parameter is enough.
+        if steps.trickles_between_hosts and not (model.frozen_check or hosts.grid().host.rank):
+            model.frozen_check = FrozenShards(model)
     if not steps.trickles_between_hosts:
         hosts.say(_description(some, steps))
     sessions = [steps.session for steps in optimizers.open_steps()]

@@ -25,6 +25,7 @@ from arignote.comm.link_rate import find_link_rate
 from arignote.comm.process_groups import ProcessGroups
 from arignote.config.exchange_spec import exchange_spec
 from arignote.config.rule_spec import RuleSpec
+from arignote.drop_in.checks.weight_check import FrozenCheck, mail
 from arignote.drop_in.evaluation.triggers import Evaluations
 from arignote.drop_in.frameworks import trainer
 from arignote.drop_in.groups import process_group
@@ -88,6 +89,7 @@ class Trickling:
         process().rules_without_session.append(self)
         self.evaluations = Evaluations(self, self.rule, slots, progress, self._number)
         _watch_passes()
+        self._frozen = _frozen_check(engine.module, everyone.size)
         trainer.count_tokens_alone()
         waits = TrickleWaits(self.rule).since_last_call
         remedies = Remedies(takes_shares=False)
@@ -122,6 +124,7 @@ class Trickling:
         # This lets worker 0 notice different learning rates, or a worker that has left its loop.
         rate = fmean(float(group["lr"] or 0) for group in self._masters.optimizer.param_groups)
         self._progress.on_pass(self._number)
+        self._frozen.on_pass()
         self._progress.skips.before_step(self._number)
         self._progress.before_rule(self._number, self.rule.steps + 1, rate)
         if self._link is None:
@@ -199,6 +202,16 @@ class Trickling:
         self._peers.close()
         self._host.close()
         self._driver.free()
+
+
+def _frozen_check(module: torch.nn.Module, size: int) -> FrozenCheck:
+    """Return a check of the frozen weights that all workers hold; `drift.py` checks partitions."""
+    names = [
+        name
+        for name, weight in module.named_parameters()
+        if not weight.requires_grad and deepspeed.group_of(weight) is None
+    ]
+    return FrozenCheck(f"DeepSpeed({type(module).__name__})", module, names, range(size), mail())
 
 
 @cache
