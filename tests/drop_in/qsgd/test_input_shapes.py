@@ -10,12 +10,6 @@ from arignote.drop_in.auto.input_shapes import InputShapes
 from arignote.drop_in.checks import inputs
 
 
-class Engine(nn.Module):
-    def forward(self, *arguments, **options):
-        pass
-
-
-@pytest.mark.parametrize("is_deepspeed", [False, True])
 @pytest.mark.parametrize(
     ("batch_of", "may_vary"),
     [
@@ -27,15 +21,12 @@ class Engine(nn.Module):
     ],
     ids=["constant", "padded", "a list", "text", "unknown"],
 )
-def test_the_shapes_of_passes_with_gradients_are_compared(batch_of, may_vary, is_deepspeed):
-    shapes, model = InputShapes(), Engine()
-    if is_deepspeed:
-        shapes.watch(model)
-    else:
-        shapes.watch_wrappers()
+def test_the_shapes_of_passes_with_gradients_are_compared(batch_of, may_vary):
+    shapes, model = InputShapes(), nn.Module()
+    shapes.watch_wrappers()
 
     def forward(batch):
-        return model(batch=batch) if is_deepspeed else inputs.report_inputs(model, batch)
+        inputs.report_inputs(model, batch)
 
     assert shapes.may_vary, "nothing is known yet"
     for step in range(3):

@@ -50,6 +50,12 @@ def test_checkpoints_and_traffic(cli, version):
 
 
 @slow
+def test_samplers_of_one_rank_stop_the_run(cli):
+    _, said = run_cases(cli, "ab", "auto", ["shares_a_sampler"], code=1)
+    assert "error: worker 0 on a and worker 1 on b get the same samples" in said
+
+
+@slow
 def test_warnings_and_errors(cli):
     cases = ["is_warned", "lacks_host_memory", "is_refused", "diverges"]
     _, said = run_cases(cli, "ab", FIXED, cases, code=1)

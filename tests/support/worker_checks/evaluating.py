@@ -334,7 +334,6 @@ def broadcasts_buffers():
 
 
 def frozen_weights_diverge():
-    """Only the frozen bias must be reported, and not the weight that is unfrozen later."""
     layers = nn.Linear(9, 30).requires_grad_(False), nn.Linear(30, 1)
     loop = Loop(nn.Sequential(*layers)).train(3)
     layers[0].bias.detach().to_local().add_(RANK)

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
 from torch import nn
 
-from arignote.base import internals
 from arignote.drop_in.checks import inputs
 
 _MOST_PASSES = 1024
@@ -34,18 +32,8 @@ class InputShapes:
         return self._have_varied or self._passes == len(self._first)
 
     def watch_wrappers(self) -> None:
-        """Record the forward passes of DDP and FSDP models."""
+        """Record the forward passes of DDP, FSDP and DeepSpeed models."""
         self._holders.append(inputs.listen(self._note))
-
-    def watch(self, engine: nn.Module) -> None:
-        """Record the forward passes of a DeepSpeed engine."""
-
-        @internals.not_compiled
-        def note(module: nn.Module, *given: Any) -> None:
-            if torch.is_grad_enabled():
-                self._note(module, given)
-
-        self._holders.append(engine.register_forward_pre_hook(note, with_kwargs=True))
 
     def close(self) -> None:
         """Stop recording."""

@@ -54,7 +54,7 @@ class Checksums(TypedDict):
 
 
 def watch_wrappers() -> None:
-    """Check the inputs of the first DDP and FSDP forward passes for duplicate batches."""
+    """Check the inputs of the first forward passes for duplicate batches."""
     _listening.append(inputs.listen(_before_forward))
     _listening.extend(patch.hold() for patch in patches_of_batches(_after_batch))
 

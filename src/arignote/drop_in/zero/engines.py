@@ -16,11 +16,11 @@ from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
-from arignote.base import failure, rule_names
+from arignote.base import failure, internals, rule_names
 from arignote.base.internals import deepspeed
 from arignote.base.rule_names import has_our_launcher, rule_option
 from arignote.comm.waiting import say
-from arignote.drop_in.checks import unused_rule
+from arignote.drop_in.checks import inputs, unused_rule
 from arignote.drop_in.tracking import collectives
 from arignote.drop_in.unsupported import Obstacle, refuse, stop
 from arignote.drop_in.zero import compatibility, hosts, weights
@@ -181,9 +181,15 @@ def _serve(engine: Any) -> None:
         _obstacles[engine] = Obstacle(f"trickle with {feature}", advice)
         return
     _means[engine] = mean = Mean(engine, _trickle())
+    engine.register_forward_pre_hook(_report_inputs, with_kwargs=True)
     if deepspeed.has_partitions(engine.optimizer):
         _means[engine.optimizer] = mean
         deepspeed.before_reading(engine.module, mean.before_reading)
+
+
+@internals.not_compiled
+def _report_inputs(engine: Any, *given: Any) -> None:
+    inputs.report_inputs(engine.module, given)
 
 
 @functools.cache

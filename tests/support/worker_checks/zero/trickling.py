@@ -280,6 +280,15 @@ def diverges():
     train(engine, 3)
 
 
+def shares_a_sampler():
+    engine, data = build(2), torch.arange(2200.0).view(200, 11) / 2200
+    sampler = torch.utils.data.DistributedSampler(data, rank=0)
+    for batch in torch.utils.data.DataLoader(data, 4, sampler=sampler):
+        engine.backward(engine(batch).square().mean())
+        engine.step()
+    return {}
+
+
 def leaves_early():
     train(build(2), 5 + 10 * own_half())
     sys.exit(0)
