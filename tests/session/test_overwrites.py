@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from torch import nn, optim
 
+from arignote.base.errors import UserError
 from arignote.replica.probe import Probe
 from arignote.session.masters import MasterWeights
 from arignote.session.overwrites import OverwriteCheck
+from arignote.session.session import Session
 
 
 class Custom(optim.Optimizer):
@@ -101,6 +105,21 @@ def test_weights_that_are_computed_from_the_state_are_named_once():
     assert "The optimizer or the script is overwriting" in warning
     assert ".weight" in warning
     assert warning.endswith("Use the rule bsp instead.")
+
+
+def test_under_auto_the_last_step_can_stop_the_run_even_if_the_model_is_freed(monkeypatch):
+    (step,) = warnings_of(custom(dual_averaging), period=4)
+    monkeypatch.setenv("ARIGNOTE_RULE", "auto")
+    workers = []
+    warnings_of(custom(dual_averaging), 4, step - 1, lambda _, worker: workers.append(worker))
+    session = SimpleNamespace(
+        check_at_end=lambda: workers[0].check.at_end(workers[0].optimizers),
+        _note_weights=lambda: None,
+        attachment=SimpleNamespace(on_leave=[]),
+    )
+    Session.__del__(session)
+    with pytest.raises(UserError, match=r"was undone by the next step .*=qsgd instead"):
+        session.attachment.on_leave.pop()()
 
 
 def test_one_of_two_optimizers_is_enough():

@@ -109,11 +109,7 @@ class OverwriteCheck:
         is_resting = schedule.FIRST_STEPS < self._steps < self._next_look
         if is_resting and not (self._open or self._complete):
             return ""
-        warning = self._by_behavior(optimizers)
-        if warning and rule_names.is_chosen_by_auto():
-            self._is_done = True
-            raise UserError(warning)
-        warning = warning or self._by_structure(optimizers)
+        warning = self._judge(optimizers) or self._by_structure(optimizers)
         self._complete = self._open
         self._open = None
         if warning or self._steps > self._next_look + _IDLE_STEPS:
@@ -134,9 +130,16 @@ class OverwriteCheck:
             self._open.after = self._probe.read()
 
     def at_end(self, optimizers: Sequence[Optimizer]) -> str:
-        """Return the warning that the next step would have given, or an empty string."""
+        """Return the warning, or raise the error, that the next step would have given."""
         was_done, self._is_done = self._is_done, True
-        return "" if was_done else self._by_behavior(optimizers)
+        return "" if was_done else self._judge(optimizers)
+
+    def _judge(self, optimizers: Sequence[Optimizer]) -> str:
+        warning = self._by_behavior(optimizers)
+        if warning and rule_names.is_chosen_by_auto():
+            self._is_done = True
+            raise UserError(warning)
+        return warning
 
     def _by_behavior(self, optimizers: Sequence[Optimizer]) -> str:
         exchange = self._complete

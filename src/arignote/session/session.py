@@ -28,6 +28,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from arignote.base import internals
+from arignote.base.errors import UserError
 from arignote.base.log import session_logger
 from arignote.config.shares import shares_option
 from arignote.engine.batch_norm import sum_with, synchronized_class
@@ -465,7 +466,15 @@ class Session:
         if not _is_finalizing():
             with internals.untraced():
                 self._note_weights()
-                self.check_at_end()
+                try:
+                    self.check_at_end()
+                except UserError as error:
+                    # Python ignores errors in `__del__`, so raise it when the rule ends.
+                    self.attachment.on_leave.append(partial(_stop, str(error)))
+
+
+def _stop(message: str) -> None:
+    raise UserError(message)
 
 
 def _check_at_end(session: weakref.ref[Session]) -> None:

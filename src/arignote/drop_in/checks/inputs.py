@@ -1,4 +1,4 @@
-"""Tell listeners about the inputs of each DDP or FSDP forward pass that computes gradients."""
+"""Tell listeners about the inputs of each DDP, FSDP or DeepSpeed forward pass with gradients."""
 
 from __future__ import annotations
 
