@@ -138,13 +138,13 @@ def test_random_augmentation_is_no_difference(chance):
     assert opened(data, "aab") == []
 
 
-def test_training_inputs_that_were_augmented_in_advance_only_get_a_warning():
+def test_training_inputs_that_differ_in_every_read_stop():
     def data(rank):
         noise = np.random.default_rng(rank).normal(size=20)
         return TorchData(unlabeled(np.arange(20) + noise), unlabeled(range(9)))
 
-    (warning,) = opened(data)
-    assert "harmless only if augmentation is the cause" in warning
+    with pytest.raises(UserError, match=r"train set has a different input.*Seed any random"):
+        opened(data)
 
 
 def test_another_host_may_decode_images_slightly_differently():

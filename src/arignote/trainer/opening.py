@@ -83,18 +83,13 @@ def open_on_all(
     joined = list(_join_shards(dataset, comm))
     _compare_sizes(dataset, comm)
     difference = find_difference(dataset, comm)
-    are_same = not difference or difference.may_be_augmentation
-    warnings = [*joined, *_other_classes(dataset, comm, has_same_samples=are_same)]
+    warnings = [*joined, *_other_classes(dataset, comm, has_same_samples=not difference)]
     if difference:
-        problem = (
+        raise UserError(
             f"data() returned different samples on worker {difference.rank} "
-            f"({comm.peers[difference.rank].host}) than on worker 0: {difference.what}."
+            f"({comm.peers[difference.rank].host}) than on worker 0: {difference.what}. Training "
+            f"could repeat samples, skip samples or include validation samples. {_REMEDY}"
         )
-        if not are_same:
-            raise UserError(
-                f"{problem} Training would repeat samples or include validation samples. {_REMEDY}"
-            )
-        warnings.append(f"{problem} This is harmless only if augmentation is the cause. {_REMEDY}")
     return dataset, warnings
 
 

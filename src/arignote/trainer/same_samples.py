@@ -37,7 +37,7 @@ class Difference(NamedTuple):
     rank: int
     what: str
     may_be_augmentation: bool = False
-    """Whether only training inputs differ, which `data()` may have augmented once, in advance."""
+    """Whether only training inputs differ, which a built-in dataset may have augmented."""
 
 
 class _Place(NamedTuple):
