@@ -3,9 +3,17 @@
 import pytest
 from deepspeed_runs import NEEDS_DEEPSPEED, VERSIONS, run, stages
 
-pytestmark = [*NEEDS_DEEPSPEED, pytest.mark.slow]
+pytestmark = NEEDS_DEEPSPEED
 
 
+def test_what_prevents_the_averaging_and_frozen_weights_that_diverge(cli):
+    names = "drops_a_forward_pass", "changes_frozen_weights", "leaves_offloaded_weights"
+    cases = [f"{name},stage=2" for name in (*names, "evaluates_without_a_group")]
+    _, said = run(cli, "ab", "trickle:one_in=15,delay=2", cases, program="evaluating.py")
+    assert said.count("the frozen weights of DeepSpeed(Sequential) differ") == 1, said
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("version", VERSIONS)
 def test_each_stage_averages_its_master_weights(cli, version):
     cases = [

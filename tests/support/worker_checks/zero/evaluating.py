@@ -1,12 +1,14 @@
 """Cases for `loops.py` in which a DeepSpeed engine is evaluated under trickle."""
 
+import sys
 from functools import partial
 
 import loops
 import torch
 import torch.distributed as dist
 from deepspeed.runtime.zero import GatheredParameters
-from loops import weights_of
+from deepspeed.runtime.zero.offload_config import OffloadStateTypeEnum
+from loops import engine_for, weights_of
 from trickling import build, check_learned, count_models, loss_of, own_half, run_case, train
 
 from arignote.drop_in.evaluation import vote
@@ -47,6 +49,49 @@ def leaves_gathered_weights():
         engine.eval()
         assert engine.module[0].weight.numel()
     return {}
+
+
+def drops_a_forward_pass(stage):
+    engine = train(build(stage), 8)
+    loss = loss_of(engine, 0)
+    engine.eval()
+    assert count_models(engine) == 2
+    del loss
+    engine.eval()
+    assert count_models(engine) == 1
+    train(engine, 2)
+    return {}
+
+
+def leaves_offloaded_weights(stage):
+    engine = train(build(stage, dtype="bf16"), 8)
+    include = [OffloadStateTypeEnum.lp_params, OffloadStateTypeEnum.hp_params]
+    engine.offload_states(include, pin_memory=False)
+    engine.eval()
+    engine.reload_states()
+    assert count_models(engine) == 2
+    engine.eval()
+    assert count_models(engine) == 1
+    return {}
+
+
+def changes_frozen_weights(stage):
+    (net := loops.network())[0].requires_grad_(False)
+    config = loops.config_for(stage) | {"gradient_accumulation_steps": 1}
+    engine = train(engine_for(net, config, adam=True), 3)
+    net[0].bias.data += own_half()
+    train(engine, 20).destroy()
+    return {}
+
+
+def evaluates_without_a_group(stage):
+    """This must be the last case."""
+    engine = train(build(stage), 8)
+    if dist.get_rank() == 0:
+        torch.save({}, f"{sys.argv[1]}.pt")
+    dist.destroy_process_group()
+    engine.eval()
+    sys.exit()
 
 
 def only_one_host_evaluates(stage):
