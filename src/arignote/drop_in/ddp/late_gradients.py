@@ -82,10 +82,10 @@ def to_average(
     return unfrozen
 
 
-def announce_change(ddp: Any, passes: int) -> None:
+def announce_change(passes: int) -> None:
     """Announce that this worker begins or ends averaging unfrozen layers after `passes` passes."""
     # Unlike `set`, this returns only when the store has the key.
-    default_store().add(_key(ddp, passes, dist.get_rank()), 1)
+    default_store().add(_key(passes, dist.get_rank()), 1)
 
 
 def require_change_on_all(ddp: Any, passes: int) -> None:
@@ -94,7 +94,7 @@ def require_change_on_all(ddp: Any, passes: int) -> None:
         return  # The script's own communication hook need not wait for all workers.
     if accelerator.is_gpu(ddp.device):
         collectives.watched(stalls.PASS, partial(accelerator.wait_for_stream, ddp.device))
-    keys = [_key(ddp, passes, rank) for rank in dist.get_process_group_ranks(ddp.process_group)]
+    keys = [_key(passes, rank) for rank in dist.get_process_group_ranks(ddp.process_group)]
     # The store may have ended with the script of worker 0.
     with suppress(dist.DistError):
         if not default_store().check(keys):
@@ -104,8 +104,9 @@ def require_change_on_all(ddp: Any, passes: int) -> None:
             )
 
 
-def _key(ddp: Any, passes: int, rank: int) -> str:
-    return f"arignote/unfrozen/{ddp.process_group.group_name}/{passes}/{rank}"
+def _key(passes: int, rank: int) -> str:
+    # A key that another DDP module has left can hide a mistake, but cannot stop a correct run.
+    return f"arignote/unfrozen/{passes}/{rank}"
 
 
 @torch.no_grad()

@@ -84,9 +84,9 @@ class _Passes:
         """The ids of the unfrozen parameters whose gradients have been averaged."""
         self._was_late = False
         """Whether the last synchronizing pass has averaged any of them."""
-        self._number = 0
+        self._number = self._next_number = 0
         """The number of earlier passes. A forward pass without a backward pass does not count."""
-        self._has_backward = False
+        self._has_expected = False
         self._arrived: set[int] = set()
         """The ids of the parameters that got a gradient in the synchronizing pass."""
         self._used: set[int] = set()
@@ -121,14 +121,13 @@ class _Passes:
     def expect(self) -> None:
         """Record that the reducer will synchronize the next backward pass."""
         has_begun, self._unfrozen = bool(self._unfrozen), []
-        self._number += self._has_backward
-        self._has_backward = False
+        self._number, self._has_expected = self._next_number, True
         if any(map(_requires_grad, self._frozen)):
             self._unfrozen = late_gradients.to_average(
                 self._ddp(), self._trained, self._frozen, has_begun=has_begun
             )
         if bool(self._unfrozen) != self._was_late:
-            late_gradients.announce_change(self._ddp(), self._number)
+            late_gradients.announce_change(self._number)
         if self._unfrozen or (self._is_started and not self._has_all_hooks):
             self.start()
         self._is_expected = self._is_started
@@ -144,7 +143,7 @@ class _Passes:
 
     def after_backward(self, backward: Callable[..., None]) -> None:
         """Complete the pass if it synchronizes, and if it has reached this module."""
-        self._has_backward = True
+        self._next_number = self._number + self._has_expected
         if not (self._is_expected and self._arrived):
             return
         self._is_expected = False

@@ -11,6 +11,7 @@ a DDP script, so this package builds on `ddp/`. With `--rule auto`, the main pat
     the end of that pass    starts a session, and averages under bsp      training.py, steps.py
     bsp                     sends new gradients, and corrects drift       gradients.py, drift.py
     qsgd, auto              quantize each unit, without a session         with_qsgd.py, link.py
+    trickle                 compares the hosts' frozen shards             frozen.py
     direct use of shards    warns once, and corrects `from_local`         shard_access.py,
                                                                           dtensor_from_local.py
     calls by some workers   agree without a collective                    store_agreement.py
