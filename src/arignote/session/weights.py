@@ -52,6 +52,8 @@ class LocalWeights:
         self._overwrites = OverwriteCheck(replica.module, replica.trained, self.masters)
         self._decay = DecayCheck(replica, rule.comm)
         self._has_peers = rule.comm.size > 1
+        self._has_averaged = False
+        """Whether the rule has averaged the weights since the last update."""
         self._is_step_complete = False
 
     def only_follows(self, optimizer: Optimizer) -> bool:
@@ -81,6 +83,7 @@ class LocalWeights:
         assert self.replaced is not None
         self._replica.collect_parameters()
         with self.replaced.averaging():
+            self._has_averaged = True
             yield
             self._replica.publish_parameters()
         self.masters.follow_weights()
@@ -91,9 +94,10 @@ class LocalWeights:
         Args:
             optimizer: None if the script has skipped the step, or the optimizer is not tracked yet.
         """
-        if self.replaced is not None and self.replaced.has_undone_averaging():
+        if self._has_averaged and self.replaced and self.replaced.has_undone_averaging():
             with self.averaging():
                 self._driver.reload_average(self._replica)
+        self._has_averaged = False
         if optimizer is not None:
             self.masters.before_update(optimizer)
         if self.replaced is not None and self.replaced.before_step(runs_rule=runs_rule):

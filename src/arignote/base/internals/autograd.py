@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from types import FrameType
 from typing import Any
 
 from arignote.base.internals.assumptions import assumption, small_parameter, works
 from arignote.base.lazy import torch
+
+_MOST_DEPTH = 6
 
 
 def _core() -> Any:
@@ -51,12 +53,24 @@ def function_of(node: Any) -> type | None:
     return getattr(node, "_forward_cls", None)
 
 
-def nodes_of_output(tensor: torch.Tensor) -> tuple[Any, ...]:
-    """Return the autograd nodes that a backward pass through `tensor` needs first, if any.
-
-    An in-place operation replaces the node of a view, but keeps the node of its base.
-    """
-    return tuple(filter(None, (tensor.grad_fn, getattr(tensor._base, "grad_fn", None))))
+def nodes_of_outputs(outputs: Any) -> list[Any]:
+    """Return the autograd nodes of the tensors in a module's nested outputs."""
+    nodes: list[Any] = []
+    level = [outputs]
+    for _ in range(_MOST_DEPTH):
+        values, level = level, []
+        for value in values:
+            if hasattr(value, "grad_fn"):
+                # An in-place operation replaces the node of a view, but keeps that of its base.
+                base = getattr(value, "_base", None)
+                nodes += filter(None, (value.grad_fn, getattr(base, "grad_fn", None)))
+            elif isinstance(value, list | tuple):
+                level += value
+            elif isinstance(value, Mapping):
+                level += value.values()
+            elif hasattr(value, "__dataclass_fields__"):
+                level += getattr(value, "__dict__", {}).values()
+    return nodes
 
 
 def has_tensor_hooks(parameter: torch.Tensor) -> bool:

@@ -98,7 +98,7 @@ class Reducer:
 
     def before_forward(self, inputs: Any) -> None:
         """Pass the inputs of a forward pass to the module's step tracker, if there is one."""
-        if (steps := self.steps) is not None:
+        if (steps := self._steps) is not None and not steps.session.attachment.is_closed:
             steps.before_forward(inputs)
 
     def after_forward(self, outputs: Any) -> None:
@@ -113,7 +113,7 @@ class Reducer:
 
     def expect_backward(self) -> None:
         """Record that the next backward pass should synchronize the workers."""
-        if (steps := self.steps) is not None:
+        if (steps := self._steps) is not None and not steps.session.attachment.is_closed:
             steps.expect_backward()
             return
         # The wrapper is a copy, or its module has been wrapped again. Starting a session involves

@@ -111,7 +111,7 @@ class Evaluations:
 
     def before_forward(self) -> None:
         """Record the start of a forward pass with gradients."""
-        self.pending.begin()
+        self.pending.append(None)
         self._own.forwards += 1
         if self._votes.reports_forwards:
             self._progress.journal.exchange()
@@ -133,7 +133,7 @@ class Evaluations:
         is_running = collectives.progress is self._progress and os.getpid() == process().pid
         if model is None or not is_running:
             return
-        is_pending = bool(self.pending)
+        is_pending = self.pending.awaits_backward()
         if self._frequencies[trigger, is_pending].is_habit(rule.steps - self._first_step):
             return
         # A worker that has skipped all steps since the last averaging must still vote.

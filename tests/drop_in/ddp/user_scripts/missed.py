@@ -186,6 +186,8 @@ def unfrozen_in_different_steps():
     optimizer = torch.optim.SGD(net.parameters(), 0.1)
     try:
         train(ddp, optimizer, 9, lambda step: net.body.requires_grad_(step >= 4 + RANK))
+    except UserError:
+        raise
     except RuntimeError:
         os._exit(0)  # Worker 0 has stopped.
 
