@@ -83,10 +83,10 @@ class LocalWeights:
         assert self.replaced is not None
         self._replica.collect_parameters()
         with self.replaced.averaging():
-            self._has_averaged = True
             yield
             self._replica.publish_parameters()
         self.masters.follow_weights()
+        self._has_averaged = True  # Steps that the block has made up for would reset this.
 
     def before_update(self, optimizer: Optimizer | None, *, runs_rule: bool) -> None:
         """Run the checks before an optimizer update. With `runs_rule`, this may be collective.
