@@ -43,14 +43,17 @@ class LocalWeights:
 
     def __init__(self, replica: ModuleReplica, rule: Rule) -> None:
         self._replica = replica
+        self._driver = Driver(rule)
         self._is_first_worker = rule.comm.rank == 0
         self.replaced = None
-        if Driver(rule).follows_script:
+        if self._driver.follows_script:
             self.replaced = ReplacedWeights(replica, rule)
         self.masters = MasterWeights(replica.trained)
         self._overwrites = OverwriteCheck(replica.module, replica.trained, self.masters)
         self._decay = DecayCheck(replica, rule.comm)
         self._has_peers = rule.comm.size > 1
+        self._has_averaged = False
+        """Whether the rule has averaged the weights since the last update."""
         self._is_step_complete = False
 
     def only_follows(self, optimizer: Optimizer) -> bool:
@@ -83,6 +86,7 @@ class LocalWeights:
             yield
             self._replica.publish_parameters()
         self.masters.follow_weights()
+        self._has_averaged = True  # Steps that the block has made up for would reset this.
 
     def before_update(self, optimizer: Optimizer | None, *, runs_rule: bool) -> None:
         """Run the checks before an optimizer update. With `runs_rule`, this may be collective.
@@ -90,6 +94,10 @@ class LocalWeights:
         Args:
             optimizer: None if the script has skipped the step, or the optimizer is not tracked yet.
         """
+        if self._has_averaged and self.replaced and self.replaced.has_undone_averaging():
+            with self.averaging():
+                self._driver.reload_average(self._replica)
+        self._has_averaged = False
         if optimizer is not None:
             self.masters.before_update(optimizer)
         if self.replaced is not None and self.replaced.before_step(runs_rule=runs_rule):

@@ -11,11 +11,12 @@ PROGRAM = Path(__file__).parents[2] / "support/worker_checks/evaluating.py"
 FIXED = "trickle:one_in=15,delay=2"
 OF_ALL_FRAMEWORKS = (
     *("triggers", "other_modules_and_habits", "evaluates_soon_after_a_load"),
-    *("only_the_first_host_evaluates", "uneven_validation_sets"),
+    *("only_the_first_host_evaluates", "uneven_validation_sets", "drops_a_forward_pass"),
 )
 OF_DDP = (
     *("accumulates", "loses_no_update", "keeps_extra_bits", "updates_master_weights"),
-    *("leaves_loaded_weights", "broadcasts_buffers"),
+    *("leaves_loaded_weights", "broadcasts_buffers", "one_worker_cannot_average"),
+    *("leaves_an_average_after_small_edits", "keeps_an_edit_of_a_restored_backup"),
 )
 slow = pytest.mark.slow
 
@@ -55,6 +56,7 @@ def test_several_workers_on_a_host(cli):
 )
 def test_slices(cli, hosts, rule):
     cases = ["loses_no_update", "uneven_validation_sets", "only_the_first_host_evaluates"]
+    cases += ["loses_no_update_with_a_backup"]
     if hosts == "abcd":
         cases += ["loses_no_update_with_shares", "others_wait_for_a_file"]
     run(cli, hosts, rule, "ddp", *cases)
@@ -63,7 +65,9 @@ def test_slices(cli, hosts, rule):
 @slow
 @pytest.mark.parametrize(("hosts", "rule"), [("ab", FIXED), ("aabb", "trickle")])
 def test_fsdp(cli, hosts, rule):
-    run(cli, hosts, rule, "fsdp", *OF_ALL_FRAMEWORKS, "loses_no_update")
+    cases = *OF_ALL_FRAMEWORKS, "loses_no_update_with_a_backup", "frozen_weights_diverge"
+    said = run(cli, hosts, rule, "fsdp", *cases)
+    assert said.count("the frozen weights of FSDP(Sequential) differ") == 1 and "0.bias" in said
 
 
 @slow

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from types import FrameType
 from typing import Any
 
 from arignote.base.internals.assumptions import assumption, small_parameter, works
 from arignote.base.lazy import torch
+
+_MOST_DEPTH = 6
 
 
 def _core() -> Any:
@@ -49,6 +51,26 @@ def will_run(node: Any) -> bool:
 def function_of(node: Any) -> type | None:
     """Return the `torch.autograd.Function` that created `node`, or None for a built-in node."""
     return getattr(node, "_forward_cls", None)
+
+
+def nodes_of_outputs(outputs: Any) -> list[Any]:
+    """Return the autograd nodes of the tensors in a module's nested outputs."""
+    nodes: list[Any] = []
+    level = [outputs]
+    for _ in range(_MOST_DEPTH):
+        values, level = level, []
+        for value in values:
+            if hasattr(value, "grad_fn"):
+                # An in-place operation replaces the node of a view, but keeps that of its base.
+                base = getattr(value, "_base", None)
+                nodes += filter(None, (value.grad_fn, getattr(base, "grad_fn", None)))
+            elif isinstance(value, list | tuple):
+                level += value
+            elif isinstance(value, Mapping):
+                level += value.values()
+            elif hasattr(value, "__dataclass_fields__"):
+                level += getattr(value, "__dict__", {}).values()
+    return nodes
 
 
 def has_tensor_hooks(parameter: torch.Tensor) -> bool:

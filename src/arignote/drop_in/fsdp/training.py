@@ -24,6 +24,7 @@ from arignote.drop_in.checks.inputs import report_inputs
 from arignote.drop_in.checks.same_optimizers import OptimizerCheck
 from arignote.drop_in.evaluation.triggers import AVERAGES_TO_EVALUATE
 from arignote.drop_in.fsdp import first_use, hosts, with_qsgd
+from arignote.drop_in.fsdp.frozen import FrozenShards
 from arignote.drop_in.fsdp.loads import loads
 from arignote.drop_in.fsdp.model import Model, models, unit_of
 from arignote.drop_in.fsdp.shard_access import shard_access
@@ -37,6 +38,7 @@ from arignote.session.record import of_process
 def install() -> None:
     """Install the hooks for FSDP's forward pass, the backward pass and optimizer steps."""
     internals_fsdp.before_outermost_forward(_before_forward)
+    internals_fsdp.after_outermost_forward(_after_forward)
     internals_fsdp.replace_method(FSDPModule, "unshard", _unshard)
     internals_fsdp.after_reductions(_after_reductions)
     internals.patch_of_backward(_backward).hold()
@@ -46,6 +48,8 @@ def install() -> None:
 def _unshard(original: Any, module: nn.Module, *arguments: Any, **options: Any) -> Any:
     if unit := unit_of(module):
         first_use.agree(unit.model)
+        for steps in _steps_of([unit.model]):
+            steps.forwarded.clear()  # The script now needs the gathered parameters itself.
     return original(module, *arguments, **options)
 
 
@@ -67,6 +71,15 @@ def _before_forward(module: nn.Module, inputs: Any) -> None:
         steps.session.module.training = module.training
         # Without a sharded root, each layer is a model, and the samples must count only once.
         steps.before_forward(inputs if steps.shards[0] in model.shards else ())
+        steps.forwarded.add(model.module)
+
+
+@internals.not_compiled
+def _after_forward(module: nn.Module, outputs: Any) -> None:
+    if (unit := unit_of(module)) and torch.is_grad_enabled():
+        for steps in _steps_of([unit.model]):
+            if steps.evaluations is not None:
+                steps.evaluations.pending.end(outputs)
 
 
 def _complete_loads(model: Model) -> None:
@@ -134,6 +147,9 @@ def _end_pass(reached: Sequence[Model]) -> None:
     _start(reached)
     for steps in _steps_of(reached):
         steps.note_pass()
+    for model in reached:
+        if model.frozen_check is not None:
+            model.frozen_check.on_pass()
     for steps in _steps_of(reached):
         steps.average()
     for open_steps in optimizers.open_steps():
@@ -225,6 +241,9 @@ def _start_together(some: Sequence[Model]) -> None:
     steps = ShardedSteps(shards, some[0].loads_seen)
     for model in some:
         model.steps.append(steps)
+        # The check only needs a sample, so one shard of each parameter is enough.
+        if steps.trickles_between_hosts and not (model.frozen_check or hosts.grid().host.rank):
+            model.frozen_check = FrozenShards(model)
     if not steps.trickles_between_hosts:
         hosts.say(_description(some, steps))
     sessions = [steps.session for steps in optimizers.open_steps()]
