@@ -144,6 +144,56 @@ def other_modules_and_habits():
     assert are_equal(loop.evaluate()) and loop.averagings == early + 1
 
 
+def drops_a_forward_pass():
+    loop = Loop().train()
+    loop.loss().item()
+    assert are_equal(loop.evaluate()) and loop.averagings == 1
+    # An in-place operation replaces the autograd node of a view.
+    outputs = loop.train().model(loop.inputs(0)[None])
+    loss = (outputs if IS_SHARDED else outputs.tanh_()).sum()
+    del outputs
+    loop.model.eval()
+    assert loop.averagings == 1
+    del loss
+    assert are_equal(loop.evaluate()) and loop.averagings == 2
+    loop.train()
+
+
+def one_worker_cannot_average():
+    """The first worker stays away from collectives until the others have evaluated."""
+    loop = Loop()
+    for obstacle in "loaded", "pending":
+        backup = copy.deepcopy(loop.train().module.state_dict())
+        loss = loop.loss()
+        if RANK or obstacle == "loaded":
+            del loss
+        if not RANK and obstacle == "loaded":
+            loop.module.load_state_dict({name: -one for name, one in backup.items()})
+        loop.evaluate()
+        Path(f"{obstacle}-{RANK}").touch()
+        wait_for_file(f"{obstacle}-{SIZE - 1}")
+        loop.module.load_state_dict(backup)
+    assert loop.averagings == 0
+
+
+def leaves_an_average_after_small_edits():
+    """The script shrinks its weights after each step, and its EMA is within one step of them."""
+    loop = Loop(optimizer=torch.optim.SGD)
+
+    def shrink():
+        for weight in loop.module.parameters():
+            weight.data.mul_(1 - 1e-5)
+
+    assert are_equal(loop.train(8, after_step=shrink).evaluate())
+    earlier = copy.deepcopy(loop.train(7, after_step=shrink).module)
+    loop.train(1, after_step=shrink)
+    for weight, old in zip(loop.module.parameters(), earlier.parameters(), strict=True):
+        weight.data.lerp_(old.data, 0.2)
+    average = flat(loop.module)
+    loop.model.eval()
+    assert torch.equal(flat(loop.module), average)
+
+
 def accumulates():
     """An epoch may end between two steps, and a worker may leave a collective before the others."""
     loop = Loop().train()
@@ -172,7 +222,7 @@ def gradient_of(step, rank):
 
 
 @patch.object(quantized_sum, "BITS", 32)
-def loses_no_update(shares=False):
+def loses_no_update(shares=False, restores=False):
     """Workers skip steps at random. Without quantization, the mean has every update they made."""
     loop = Loop(Linear(), optimizer=torch.optim.SGD)
     loop.loss = lambda: loop.model(gradient_of(loop.count, RANK).to(DEVICE))
@@ -188,9 +238,25 @@ def loses_no_update(shares=False):
         return skipped
 
     for count in 2, 7, 5, 6, 9, 8, 5, 11:
-        loop.train(count, skips).model.eval()
+        backup = copy.deepcopy(loop.train(count, skips).module.state_dict())
+        loop.model.eval()
         torch.testing.assert_close(flat(loop.module), sum(gathered(total)), atol=1e-5, rtol=0)
         assert are_equal(flat(loop.module))
+        if restores:
+            loop.module.load_state_dict(backup)
+
+
+def loses_no_update_with_a_backup():
+    loses_no_update(restores=True)
+
+
+def keeps_an_edit_of_a_restored_backup():
+    loop = Loop().train()
+    backup = copy.deepcopy(loop.module.state_dict())
+    loop.model.eval()
+    backup["2.weight"][0, 1] = 3.0  # No sample includes this element.
+    loop.module.load_state_dict(backup)
+    assert loop.train(1).module[2].weight[0, 1] > 2.5
 
 
 def loses_no_update_with_shares():
@@ -265,6 +331,13 @@ def broadcasts_buffers():
     assert are_equal(loop.evaluate(loop.module))
     assert torch.equal(loop.module[1].running_mean.cpu(), first)
     loop.train()
+
+
+def frozen_weights_diverge():
+    layers = nn.Linear(9, 30).requires_grad_(False), nn.Linear(30, 1)
+    loop = Loop(nn.Sequential(*layers)).train(3)
+    layers[0].bias.detach().to_local().add_(RANK)
+    loop.train(20)
 
 
 def only_the_first_host_evaluates():

@@ -98,8 +98,13 @@ class Reducer:
 
     def before_forward(self, inputs: Any) -> None:
         """Pass the inputs of a forward pass to the module's step tracker, if there is one."""
-        if (steps := self.steps) is not None:
+        if (steps := self._steps) is not None and not steps.session.attachment.is_closed:
             steps.before_forward(inputs)
+
+    def after_forward(self, outputs: Any) -> None:
+        """Report the outputs of a forward pass with gradients, which the script may drop."""
+        if self._steps is not None and self._steps.evaluations is not None:
+            self._steps.evaluations.pending.end(outputs)
 
     def before_inference(self) -> None:
         """Report a forward pass without gradients, which may start an evaluation."""
@@ -108,7 +113,7 @@ class Reducer:
 
     def expect_backward(self) -> None:
         """Record that the next backward pass should synchronize the workers."""
-        if (steps := self.steps) is not None:
+        if (steps := self._steps) is not None and not steps.session.attachment.is_closed:
             steps.expect_backward()
             return
         # The wrapper is a copy, or its module has been wrapped again. Starting a session involves
