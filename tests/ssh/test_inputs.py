@@ -2,8 +2,13 @@
 
 import re
 import shlex
+from pathlib import Path
 
 import pytest
+
+from arignote.ssh.files.path_names import PathNames
+from arignote.ssh.inputs.comparison import Comparison
+from arignote.ssh.inputs.history import HERE
 
 STEP = """
 def step():
@@ -156,6 +161,49 @@ def test_a_later_miss_of_an_excluded_file_stops_the_run_unless_the_worker_create
     error = stopped(site, "step(), os.path.exists('eval.csv')\nwhile True:\n    step()")
     assert "a worker on me@b needs eval.csv, which is excluded" in error
     trains(site, "step()\nos.path.exists('eval.csv') or (time.sleep(2), write('eval.csv', 'rows'))")
+
+
+IDLE_POOL = """
+from concurrent.futures import ThreadPoolExecutor
+(pool := ThreadPoolExecutor()).submit(path.exists).result()
+"""
+
+
+@pytest.mark.parametrize("path", ["home / 'out/state'", "Path('out/state')"])
+def test_a_save_does_not_clear_the_miss_of_an_idle_thread(site, homes, path):
+    homes("shared", "out/state", "project/out/state")
+    site.project = site.homes / "shared/project"
+    (site.project / ".arignoteignore").write_text("out/")
+    script = f"path = {path}{IDLE_POOL}step()\nrank and write(path, 'new')"
+    assert "out/state" in stopped(site, script)
+
+
+def test_an_idle_thread_is_excused_only_for_a_while(site, homes):
+    site.customize("""
+import sys
+if "run" in sys.orig_argv:
+    from arignote.ssh.inputs import comparison
+    comparison._SILENT_SECONDS = comparison._BACKGROUND_SECONDS = 0.5
+""")
+    homes("shared", "pets/a")
+    script = f"path = home / 'pets/a'{IDLE_POOL}while True:\n    step()"
+    assert "me@b is missing ~/pets/a" in stopped(site, script)
+
+
+def test_a_temporary_file_does_not_excuse_an_excluded_file_at_the_first_step(site):
+    (site.project / "last").write_text("old")
+    (site.project / ".arignoteignore").write_text("last")
+    script = f"os.path.exists('last'), write(f'tmp{{rank}}', '')\n{UPDATE}write('last', 'new')"
+    assert "needs last, which is excluded" in stopped(site, script)
+
+
+def test_a_thread_has_time_to_download_an_excluded_file_after_a_later_miss():
+    now, path = [0.0], Path("/project/eval")
+    names = {HERE: PathNames(path.parent, "/project", "/home", {})}
+    found = Comparison({}, names, {HERE: [0]}, lambda _: False, lambda: now[0])
+    for now[0], has_gone_on in ((0, False), (10, False), (20, True)):
+        found.note_step(0)
+        assert found.has_gone_on(HERE, path, []) == has_gone_on
 
 
 def test_a_rank_that_never_steps_does_not_block_the_others(site):

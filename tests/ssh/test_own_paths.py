@@ -167,3 +167,18 @@ def test_the_remote_part_of_an_earlier_result_needs_no_warning_until_it_is_outda
     assert "has its own files" not in site.run("", "--copy=~/results")[1]
     make(site.homes / "shared", {"results/part1": "new"})
     assert "has its own files" in site.run("", "--copy=~/results")[1]
+
+
+def test_equal_first_files_do_not_hide_a_later_edit_on_a_cloned_disk(site, many):
+    site.customize("""
+from arignote.ssh.files import fingerprint
+fingerprint.FILES_PER_GB, fingerprint.COUNT_SECONDS = 1, 0
+listed = fingerprint.Fingerprint.listed
+def cloned(self):
+    found = listed(self)
+    return found if found.amount.is_whole else found._replace(identity="cloned")
+fingerprint.Fingerprint.listed = cloned
+""")
+    # Files with a rare extension are hashed, which takes several rounds too.
+    make(many[0], {"7/labels.csv": "new"}), make(many[1], {"7/labels.csv": "old"})
+    assert "labels.csv has different contents" in site.run("", arguments=["~/pets"], code=2)[1]

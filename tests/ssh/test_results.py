@@ -1,9 +1,12 @@
 """Results that workers write outside the synced directories reach the local host."""
 
 import shutil
+from unittest.mock import Mock
 
 import pytest
 
+from arignote.ssh.disk.result_files import state_of
+from arignote.ssh.results.exchange import Exchange
 from arignote.ssh.results.ledger import LOCAL, Ledger
 from arignote.ssh.worker.results import Action, Write
 
@@ -147,10 +150,10 @@ barrier(), meet("done"), sys.exit({code})
 APPENDS = """
 for step in "ab":
     out.mkdir(exist_ok=True)
-    with open(out / f"rows{rank}.csv", "a") as file:
+    with open(out / f"rows{rank}.txt", "a") as file:
         file.write(sys.argv[1] + step)
     barrier()
-    assert rank or (out / "rows0.csv").read_text() == (out / "rows1.csv").read_text()
+    assert rank or (out / "rows0.txt").read_text() == (out / "rows1.txt").read_text()
     barrier()
 """
 
@@ -161,14 +164,14 @@ def test_a_rerun_appends_to_the_file_of_each_rank(site, local):
             mark.unlink()
         site.run(OUT + APPENDS, arguments=[version])
         assert not aside(site)
-        return site.files(local / "results")["rows1.csv"]
+        return site.files(local / "results")["rows1.txt"]
 
     assert rows("1") == "1a1b"
-    (local / "results/rows1.csv").chmod(0o600)
+    (local / "results/rows1.txt").chmod(0o600)
     assert rows("2") == "1a1b2a2b"
-    (site.homes / "b/results/rows1.csv").unlink()
+    (site.homes / "b/results/rows1.txt").unlink()
     assert rows("2") == "1a1b2a2b2a2b"
-    assert (local / "results/rows1.csv").stat().st_mode & 0o777 == 0o600
+    assert (local / "results/rows1.txt").stat().st_mode & 0o777 == 0o600
     shutil.rmtree(local / "results")
     assert rows("3") == "3a3b"
 
@@ -188,6 +191,63 @@ assert not rank or f"rows{3 - rank}" not in __import__("posix").listdir(out)
     files = site.files(local / "results")
     assert (files["rows1"], files["table1"]) == ("shared new", "shared")
     assert aside(site)["table1"] == "header  new"
+
+
+def test_older_text_is_neither_lost_nor_sent_if_an_extended_file_changes(site, local, homes):
+    homes("shared", "results/moved1", "results/rewritten1", "results/taken1")
+    script = """
+out.mkdir(exist_ok=True)
+for name in ("moved", "rewritten", "taken"):
+    with open(out / f"{name}{rank}", "a") as file:
+        file.write(" new")
+barrier()
+if rank:
+    (out / "moved1").rename(out / "final"), write(out / "rewritten1", "sorted")
+else:
+    (out / "taken1").rename(out / "private")
+barrier()
+assert not rank or "private" not in __import__("posix").listdir(out)
+"""
+    assert "as a backup" in site.run(OUT + script)[1]
+    assert aside(site) == {"moved1": "shared new", "rewritten1": "shared new"}
+    assert site.files(local / "results")["private"] == "shared new"
+
+
+def test_rows_are_not_merged_if_a_header_or_a_row_could_be_wrong(site, local):
+    for path in ("shared/results/read1", "shared/results/told1", "b/results/left1.csv"):
+        (site.homes / path).parent.mkdir(exist_ok=True)
+        (site.homes / path).write_text("header\nold\n")
+    script = """
+for name, mode in ((f"read{rank}", "a+"), (f"told{rank}", "a"), (f"left{rank}.csv", "a")):
+    with open(out / name, mode) as file:
+        print("new" if file.tell() or "+" in mode else "header", file=file)
+"""
+    assert "left1.csv by appending to a file that only that host has" in site.run(OUT + script)[1]
+    assert aside(site).keys() == {"read1", "told1", "left1.csv"}
+    files = site.files(local / "results")
+    assert files["read1"] == files["told1"] and "left1.csv" not in files
+
+
+@pytest.mark.parametrize("has_fetched", [False, True])
+def test_a_restart_fetches_the_text_that_a_lost_host_had_appended(tmp_path, has_fetched):
+    ours, theirs = tmp_path / "here/log1", tmp_path / "log1"
+    exchange, agent = Exchange(Mock(answering=[]), lambda _: False), Mock()
+    agent.states = lambda _: [state_of(theirs, 0)]
+    agent.read = lambda _, offset: theirs.read_bytes()[offset:]
+    exchange.agent, exchange._covered = lambda _: agent, lambda _, wanted: wanted
+
+    def append(text, offset):
+        theirs.write_text(text)
+        write = Write(Action.EDITS, str(theirs), 1, offset=offset)
+        exchange.ledger.hear("b", write, lambda _: ours)
+        exchange._fetch("b", {}, lambda _: True)
+
+    exchange.begin({})
+    if has_fetched:
+        append("a", 0)
+    exchange.begin({})
+    append("abc", 2)
+    assert ours.read_text() == "abc"
 
 
 def test_renames_and_deletions_apply_to_both_hosts(site, local):

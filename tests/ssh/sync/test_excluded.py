@@ -82,7 +82,8 @@ def test_a_different_version_of_an_excluded_dataset_needs_no_copy(site, homes, a
     script = "write(f'seen{rank}', Path(sys.argv[1], '' if 'a/a' in sys.argv[1] else 'a')"
     script += ".expanduser().read_text())"
     _, err = site.run(script, arguments=arguments, code=2)
-    assert "(a has different contents)" in err and f"add --no-copy {arguments[0]}" in err
+    how = "a has different contents" if arguments == ["~/data"] else "its contents differ"
+    assert f"({how})" in err and f"add --no-copy {arguments[0]}" in err
     assert " --copy" not in err and not results(site)
     site.run(script, "--no-copy=~/data", arguments=arguments)
     assert results(site) == {"seen0": "shared", "seen1": "b"}

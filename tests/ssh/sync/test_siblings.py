@@ -175,6 +175,13 @@ def test_the_siblings_of_a_link_are_not_those_of_its_target(site, disk):
     assert b"PRIVATE" not in site.traces_on()
 
 
+def test_a_sibling_of_a_link_that_only_local_workers_find_stops_the_run(site, disk):
+    make(disk, {"real/a": "", "run_state": "old"})
+    (disk / "run").symlink_to("real")
+    err = run(site, disk, "os.path.exists(f'{out}_state')", code=2)
+    assert "run_state (an argument is a symlink, so its workers look for real_state" in err
+
+
 def test_a_sibling_that_is_never_copied_gets_a_line(site, disk):
     make(disk, {"run/a": "", "far/x": "PRIVATE", "run_token": "PRIVATE"})
     (disk / "run_val").symlink_to("far")

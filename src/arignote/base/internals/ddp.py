@@ -456,6 +456,11 @@ def _is_for_buffers(name: str) -> bool:
     return bool(sys._getframe(2).f_globals.get("__name__") == _ddp().__module__)
 
 
+def has_run_forward(ddp: Any) -> bool:
+    """Return whether a DDP wrapper has started a forward pass."""
+    return bool(getattr(ddp, "_lazy_init_ran", False))
+
+
 def default_store() -> Any:
     """Return the store of the default process group."""
     c10d: Any = torch.distributed.distributed_c10d

@@ -34,6 +34,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from arignote.base import accelerator, env_vars, failure, internals
 from arignote.base.errors import UserError
+from arignote.base.internals.ddp import default_store, has_run_forward
 from arignote.comm.base import Communicator
 from arignote.comm.notes import Notes, Topic
 from arignote.drop_in.checks import optimizer_settings
@@ -189,19 +190,25 @@ class OptimizerCheck:
 
 @internals.not_compiled
 class _CheckWithoutRule:
-    """Compares the optimizers of a plain DDP model through the store of its process group."""
+    """Compares the optimizers of a plain DDP model through the default group's store."""
 
     def __init__(self, ddp: DistributedDataParallel) -> None:
-        self._ddp, self._store = ref(ddp), ddp.process_group.get_group_store()
+        self._ddp, self._store = ref(ddp), default_store()
         self._ranks = dist.get_process_group_ranks(ddp.process_group)
         _wrapper_counts[str(self._ranks)] += 1
-        self._key = f"arignote/optimizers/{_wrapper_counts[str(self._ranks)]}"
+        self._key = f"arignote/optimizers/{self._ranks}/{_wrapper_counts[str(self._ranks)]}"
         self.comparisons = 0
         _checks[self] = None
         _settled.clear()
 
+    def is_unused(self) -> bool:
+        """Return whether the wrapper still exists, and has not run a forward pass yet."""
+        return (ddp := self._ddp()) is not None and not has_run_forward(ddp)
+
     def names(self) -> dict[int, str]:
         """Return the name of each synchronized parameter, or nothing after `no_sync()`."""
+        if self.is_unused():
+            return {}
         if (ddp := self._ddp()) is None or not getattr(ddp, "require_forward_param_sync", False):
             return {}
         named = ddp.module.named_parameters()
@@ -232,9 +239,9 @@ class _CheckWithoutRule:
 def watch_without_rule(ddp: DistributedDataParallel) -> None:
     """Compare the optimizers of a new DDP wrapper, if a run without a rule has several hosts."""
     has_hosts = os.environ.get("LOCAL_WORLD_SIZE") != os.environ.get("WORLD_SIZE")
-    # A custom process group may have no store, or may be unknown to `torch.distributed`.
+    # A custom process group may be unknown to `torch.distributed`.
     with suppress(AttributeError, KeyError, ValueError, RuntimeError):
-        if has_hosts and ddp not in _without_rule and ddp.process_group.get_group_store():
+        if has_hosts and ddp not in _without_rule:
             _without_rule[ddp] = _CheckWithoutRule(ddp)
             install()
 
@@ -312,7 +319,8 @@ def _compare(optimizer: Optimizer) -> bool:
     if is_synchronized and not has_learning_rate(optimizer):
         _warming_up.add(optimizer)
         return True
-    _settled.add(optimizer)
+    if is_synchronized or not any(check.is_unused() for check in _without_rule.values()):
+        _settled.add(optimizer)
     if is_synchronized:
         _compared.add(optimizer)
     return is_synchronized

@@ -63,6 +63,7 @@ class Fingerprint:
         self._records: dict[str, dict[str, Any]] = {}
         self._unread = _folders_at(paths, skips_excluded=False)
         self._whole: Listed | None = None
+        self._unhashed = self._hash_files()
 
     def listed(self) -> Listed:
         """Scan more of the paths, and summarize their metadata.
@@ -108,23 +109,29 @@ class Fingerprint:
         identity = _hash(sorted(record["stat"] for record in self._records.values()))
         return Listed(Amount(len(self._sizes), sum(self._sizes), is_whole=True), hashes, identity)
 
-    def contents(self) -> dict[str, str]:
-        """Hash each directory's contents. Hosts with equal file sizes sample the same bytes."""
+    def contents(self) -> dict[str, str] | None:
+        """Hash files for a few seconds. Return each directory's hash, or None if files remain."""
+        deadline = time.monotonic() + COUNT_SECONDS
+        if any(time.monotonic() > deadline for _ in self._unhashed):
+            return None
+        return {key: record["contents"] for key, record in self._records.items()}
+
+    def _hash_files(self) -> Iterator[None]:
+        """Hash one file per iteration. Hosts with equal file sizes sample the same bytes."""
         plan, has_changed = self._plan(), False
         for key, record in self._records.items():
             if record["plan"] != plan:
                 has_changed, folder = True, self._folders[key]
                 old = json.loads(record.get("files", "{}"))
-                files = {
-                    name: _hashed(folder.root / folder.path / name, entry, plan[0], old.get(name))
-                    for name, entry in folder.files().items()
-                    if plan[1] is None or Path(name).suffix in plan[1]
-                }
+                files, top = {}, folder.root / folder.path
+                for name, entry in folder.files().items():
+                    if plan[1] is None or Path(name).suffix in plan[1]:
+                        files[name] = _hashed(top / name, entry, plan[0], old.get(name))
+                        yield
                 # Store the hashes as one string, which is much faster to load next time.
                 record |= {"plan": plan, "files": json.dumps(files)}
                 record["contents"] = _hash(sorted(self.contents_in(key).items()))
         self._save(has_changed)
-        return {key: record["contents"] for key, record in self._records.items()}
 
     def sizes_in(self, key: str) -> dict[str, int]:
         """Return the size of each file in the directory `key`."""

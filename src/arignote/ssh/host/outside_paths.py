@@ -57,7 +57,7 @@ class OutsidePaths(Outside):
     def without(self, files: dict[str, list[str]]) -> Listed:
         return self._fingerprint.without(files)
 
-    def contents(self) -> dict[str, str]:
+    def contents(self) -> dict[str, str] | None:
         return self._fingerprint.contents()
 
     def sizes_in(self, key: str) -> dict[str, int]:

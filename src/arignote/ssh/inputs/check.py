@@ -92,6 +92,8 @@ class InputCheck:
         self._has_released = self._has_said = False
         self._aside: Path | None = None
         self._differences: list[Difference] = []
+        self._awaited: dict[Mismatch, Difference] = {}
+        """The excluded files that hosts have missed, in case a worker saves over one of them."""
         self._error: Exception | None = None
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -238,7 +240,10 @@ class InputCheck:
             self._mention(verdict)
 
     def _check(self, moment: Moment, mismatches: list[Mismatch]) -> list[Difference]:
-        return [*self._hosts.inputs.check(moment), *self.remedies.for_mismatches(mismatches)]
+        found, awaited = [*self._hosts.inputs.check(moment)], self._awaited
+        awaited |= {Mismatch(one.host, one.awaited): one for one in found if one.awaited}
+        found += [awaited[one]._replace(awaited=None) for one in mismatches if one in awaited]
+        return found + self.remedies.for_mismatches(one for one in mismatches if one not in awaited)
 
     def _is_final(self, one: Difference) -> bool:
         waiting = [rank for rank, _ in self._waiting]

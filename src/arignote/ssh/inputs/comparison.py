@@ -6,6 +6,7 @@ once the worker has reached an optimizer step, or cannot get any further, and it
 
 from __future__ import annotations
 
+import math
 import os
 import stat
 import sys
@@ -26,13 +27,24 @@ from arignote.ssh.inputs.history import HERE, History
 from arignote.ssh.protocol.agent import Outside
 from arignote.ssh.sync.withheld_uses import settings_in
 from arignote.ssh.worker import secret_names
-from arignote.ssh.worker.outside_uses import AWAITS, BURST, LISTS, MISSES, READS, SEEKS, WRITES
+from arignote.ssh.worker.outside_uses import (
+    AWAITS,
+    BURST,
+    CHANGES,
+    LISTS,
+    MISSES,
+    READS,
+    SEEKS,
+    WRITES,
+)
 from arignote.ssh.worker.reports import Used
 
 _GRACE_SECONDS = 2.0
 """The time allowed for a network file system to show a file, or for another host to read it."""
 _BACKGROUND_SECONDS = 15.0
 """The time allowed for a file to appear once a data loader or a thread has gone on without it."""
+_SILENT_SECONDS = 180.0
+"""The time allowed for a background thread to download a file without a visible partial file."""
 _POLLS = 10
 """A worker that misses a path this many times without taking a step is waiting for it."""
 _LOOKUPS = 10
@@ -76,6 +88,16 @@ class Verdict(NamedTuple):
     """All differences, including the files that are being downloaded."""
 
 
+class _Miss(NamedTuple):
+    """The first background thread that missed a path, with its number of lookups at the time."""
+
+    thread: int
+    lookups: int
+    since: float
+    threads: set[int]
+    """All background threads that have missed the path."""
+
+
 class Comparison:
     """Tracks the workers' accesses during one attempt. Only one thread may use it at a time.
 
@@ -109,8 +131,11 @@ class Comparison:
         """The files in listed directories that a host is known to have."""
         self._lookups: Counter[tuple[str, int]] = Counter()
         """The number of lookups that each host's background threads have reported."""
-        self._threads: dict[tuple[str, str], tuple[int, int]] = {}
-        """For each host and path, the thread that first missed it, and its `_lookups` then."""
+        self._threads: dict[tuple[str, str], _Miss] = {}
+        self._passed: dict[tuple[str, str], tuple[str, Mismatch]] = {}
+        """Maps each host and file that it trains without to the missed path and the difference."""
+        self._saved_over: list[Mismatch] = []
+        """The differences that remain although the file exists now, since it was not downloaded."""
         self._awaited: dict[tuple[str, Path], float] = {}
 
     def hear(self, host: str, used: Used) -> None:
@@ -118,11 +143,16 @@ class Comparison:
         if used.thread and used.how in (AWAITS, MISSES, READS):
             self._lookups[host, used.thread] += 1
             if used.how != READS:
-                since = used.thread, self._lookups[host, used.thread]
-                self._threads.setdefault((host, used.path), since)
+                miss = _Miss(used.thread, self._lookups[host, used.thread], self._clock(), set())
+                self._threads.setdefault((host, used.path), miss).threads.add(used.thread)
             if len(self._threads) > _MOST_PENDING:
                 del self._threads[next(iter(self._threads))]
-        if used.how == AWAITS:
+        if used.how in (CHANGES, WRITES) and (host, used.path) in self._passed:
+            missed, mismatch = self._passed.pop((host, used.path))
+            known = self._threads.get((host, missed))
+            if not used.thread or (known and used.thread not in known.threads):
+                self._saved_over.append(mismatch)
+        if used.how in (AWAITS, CHANGES):
             return
         use = Use(host, used.how, used.module if used.how == SEEKS else used.path, used.rank)
         use = use._replace(is_background=bool(used.thread) and used.how == MISSES)
@@ -164,6 +194,8 @@ class Comparison:
             stuck: the hosts whose workers have failed or hang, perhaps for lack of any path.
             may_download: whether a partial file on another host excuses the file that it lacks.
         """
+        if self._saved_over:
+            return Verdict(self._saved_over, True, True, self._saved_over)
         now = self._clock()
         polling = {use for use in self._pending if self._is_polling(use, now)}
         desperate = {use for use in self._pending if use.host in stuck} | polling
@@ -175,6 +207,10 @@ class Comparison:
         found = {use: some for use, some in found.items() if some}
         suspects = [one for some in found.values() for one in some]
         due = {use for use in found if is_over or use in polling or self._has_stepped(use)}
+        for use in (use for use in due if use.is_background):
+            self._passed |= {
+                (use.host, self._there(use, one.path)): (use.path, one) for one in found[use]
+            }
         if due and may_download:
             busy = self._downloading([use for use in found if use.host not in stuck])
             found = {use: found[use] for use in found.keys() - busy}
@@ -194,10 +230,16 @@ class Comparison:
         """
         since = self._awaited.setdefault((host, path), now := self._clock())
         ranks = self._stepped.keys() & self._ranks[host]
-        # A step that preceded the miss may have been reported after it.
-        if not ranks or any(self._stepped[r] < since + _GRACE_SECONDS for r in ranks - {*waiting}):
-            return False
         uses = [Use(host, MISSES, there, 0) for there in self._names[host].there(path)]
+        if ranks & {*waiting} and not any((host, use.path) in self._threads for use in uses):
+            return True
+        seconds = min((self._stepped[r] - since for r in ranks - {*waiting}), default=math.inf)
+        # A step that preceded the miss may have been reported after it.
+        if not ranks or seconds < _GRACE_SECONDS:
+            return False
+        self._passed |= {(host, use.path): (use.path, Mismatch(host, path)) for use in uses}
+        if seconds < _BACKGROUND_SECONDS:
+            return False
         if busy := self._downloading(uses):
             self._awaited[host, path] = now
         return not busy
@@ -217,7 +259,8 @@ class Comparison:
 
     def _here(self, use: Use) -> Path:
         names = self._names[use.host]
-        meant = (p for p in names.beside_links(use.path) if self.history.times(HERE, MISSES, p))
+        beside = names.beside_links(use.path)
+        meant = (p for p in beside if self.history.times(HERE, MISSES, p) or os.path.lexists(p))
         return next(meant, None) or names.here(use.path)
 
     def _has_stepped(self, use: Use) -> bool:
@@ -273,7 +316,11 @@ class Comparison:
                     lacking = [path for path in paths if not has[self._there(use, path), True]]
                     if use.how == _SKIPS:
                         self._present.update((host, path) for path in paths.keys() - lacking)
-                    found[use] = [Mismatch(host, path, paths[path]) for path in lacking]
+                    detail = ""
+                    if self._here(use) in self._names[host].beside_links(use.path):
+                        name = Path(use.path).name
+                        detail = f"an argument is a symlink, so its workers look for {name} instead"
+                    found[use] = [Mismatch(host, path, paths[path], detail) for path in lacking]
             for use in compared:
                 compare = self._compare_listing if use.how == LISTS else self._compare_file
                 found[use] = list(compare(use, has[use.path, use.how == LISTS]))
@@ -382,7 +429,7 @@ class Comparison:
         """Return the misses whose files may be on their way.
 
         That is so if their host is writing a partial file next to them, or if a background thread
-        has missed them and has neither ended nor gone on to other files.
+        has missed them recently and has neither ended nor gone on to other files.
         """
         busy = set()
         for host in self._names:
@@ -402,8 +449,10 @@ class Comparison:
 
     def _thread_at(self, use: Use) -> int:
         """Return the background thread that has done little since it missed a path, or else 0."""
-        thread, lookups = self._threads.get((use.host, use.path), (0, 0))
-        return thread if self._lookups[use.host, thread] < lookups + _LOOKUPS else 0
+        miss = self._threads.get((use.host, use.path))
+        if miss is None or self._clock() > miss.since + _SILENT_SECONDS:
+            return 0
+        return miss.thread if self._lookups[use.host, miss.thread] < miss.lookups + _LOOKUPS else 0
 
     def _examine(self, host: str, asked: Sequence[tuple[list[str], bool]]) -> list[Presence | None]:
         if host == HERE or not asked:

@@ -68,14 +68,30 @@ class OwnPaths:
         """Record that the host uses uploaded copies of these paths, not its existing files."""
         self.hidden |= {path: self.real.pop(path) for path in paths if path in self.real}
 
-    def compare(self, paths: Sequence[Path], most_gb: float, *, may_lack: bool = False) -> Compared:
+    def compare(
+        self,
+        paths: Sequence[Path],
+        most_gb: float,
+        shares: Callable[[bool], bool],
+        *,
+        may_lack: bool = False,
+    ) -> Compared:
         """Compare the local and remote files at these paths by name and size, then by content.
 
         Args:
+            shares: returns whether the hosts share the paths, given whether the first inodes match.
             may_lack: whether to ignore the local files that the host does not have.
         """
         own, agent = Fingerprint([*map(str, paths)], most_gb), self._agent
-        ours, theirs = self._list(own, paths, most_gb)
+        there, rounds = [self.real[path] for path in paths], itertools.count()
+        ours, theirs = self._both(own.listed, partial(agent.listed, there, most_gb))
+        # Disks that were cloned from one snapshot have the same inodes too.
+        is_whole = ours.amount.is_whole and theirs.amount.is_whole
+        if not is_whole and shares(len(paths) == 1 and ours.identity == theirs.identity):
+            return Compared(ours.amount, is_shared=True)
+        while not (ours.amount.is_whole and theirs.amount.is_whole):
+            self._mention(paths, next(rounds), max(ours.amount.files, theirs.amount.files))
+            ours, theirs = self._both(own.listed, agent.listed_further)
         found = Compared(ours.amount)
         if ours.identity == theirs.identity:
             return found._replace(is_shared=True)
@@ -96,7 +112,7 @@ class OwnPaths:
             # The name of a directory that only the local host has may be private.
             ask = partial(agent.sizes_in, key) if key in theirs.sizes else dict[str, int]
             files = self._both(partial(own.sizes_in, key), ask)
-        elif key := _first_difference(*self._both(own.contents, agent.contents)):
+        elif key := _first_difference(*self._contents(own, paths, ours.amount.files)):
             files = self._both(partial(own.contents_in, key), partial(agent.contents_in, key))
         else:
             return found
@@ -110,28 +126,28 @@ class OwnPaths:
             is_excluded=key in folders and ignore.excludes_target(folders[key] / name),
         )
 
-    def _list(
-        self, own: Fingerprint, paths: Sequence[Path], most_gb: float
-    ) -> tuple[Listed, Listed]:
-        """List all files on both hosts, unless the first ones show that the hosts share them."""
-        there = [self.real[path] for path in paths]
-        ours, theirs = self._both(own.listed, partial(self._agent.listed, there, most_gb))
-        is_shared = len(paths) == 1 and ours.identity == theirs.identity
-        for turn in itertools.count():
-            if is_shared or (ours.amount.is_whole and theirs.amount.is_whole):
-                break
-            if turn.bit_count() <= 1:  # A log keeps every message, so double the interval.
-                files = max(ours.amount.files, theirs.amount.files)
-                option = f"--no-copy {quoted(paths[0]) if len(paths) == 1 else 'PATH'}"
-                line = (
-                    f"comparing {shorten(list(map(with_tilde, paths)))} with the version on "
-                    f"{self.name} ({files:,} files so far). To skip the comparison and let each "
-                    f"host use its own version, add {option}."
-                )
-                self.hosts.events.put(Event("", Said(line)))
-                self.hosts.poll()
-            ours, theirs = self._both(own.listed, self._agent.listed_further)
-        return ours, theirs
+    def _contents(
+        self, own: Fingerprint, paths: Sequence[Path], files: int
+    ) -> tuple[dict[str, str], dict[str, str]]:
+        """Hash the files on both hosts in short rounds, so that no request times out."""
+        rounds = itertools.count()
+        while True:
+            ours, theirs = self._both(own.contents, self._agent.contents)
+            if ours is not None and theirs is not None:
+                return ours, theirs
+            self._mention(paths, next(rounds), files)
+
+    def _mention(self, paths: Sequence[Path], turn: int, files: int) -> None:
+        """Report that the comparison needs another round."""
+        if turn.bit_count() <= 1:  # A log keeps every message, so double the interval.
+            option = f"--no-copy {quoted(paths[0]) if len(paths) == 1 else 'PATH'}"
+            line = (
+                f"comparing {shorten(list(map(with_tilde, paths)))} with the version on "
+                f"{self.name} ({files:,} files so far). To skip the comparison and let each "
+                f"host use its own version, add {option}."
+            )
+            self.hosts.events.put(Event("", Said(line)))
+            self.hosts.poll()
 
     def _without_optional(
         self,

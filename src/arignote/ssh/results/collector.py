@@ -123,7 +123,7 @@ class Collector:
     def _sort_backups(self, *, keeps: bool) -> None:
         """Delete the backups of shards that a successful run has replaced, and name the rest."""
         exchange, kept = self.exchange, []
-        shards = exchange.ledger.with_local_peers(exchange.replaced)
+        shards = exchange.ledger.with_local_peers(exchange.replaced) - exchange.ledger.edited
         for path, backup in exchange.replaced.items():
             # Any other file may be one that the remote worker wrote only because it was missing.
             if keeps or path not in shards:

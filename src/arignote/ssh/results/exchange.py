@@ -30,6 +30,7 @@ from arignote.ssh.worker.results import Action, Write
 
 _MOST_OPEN_BYTES = 1 << 24
 """A larger file is transferred only after its writer has closed it."""
+_TABLES = (".csv", ".tsv")
 Wanted = Callable[[Path], bool]
 
 
@@ -84,12 +85,16 @@ class Exchange:
         """The size of each local file before we added the text of the current remote workers."""
         self._extended: set[Path] = set()
         """The fetched files that begin with text that is older than the run, and stays local."""
+        self._resumed: dict[Path, int] | None = None
+        """After a restart, the size up to which we have fetched each remote file."""
         self._is_separate: dict[tuple[str, Path], bool] = {}
         self._lock, self._aside_lock = threading.RLock(), threading.Lock()
 
     def begin(self, names: Mapping[str, PathNames]) -> None:
         """Prepare for a start or restart of the workers, given each remote host's path names."""
         with self._lock:
+            if self.begun_ns:
+                self._resumed = {path: one.theirs.size for path, one in self.fetched.items()}
             self.names, self.begun_ns = names, self.begun_ns or file_time_ns()
             self.ledger.forget_remote_files()
             self._heads.clear()
@@ -248,6 +253,10 @@ class Exchange:
     def _fetch(self, host: str, tops: dict[Path, str], wanted: Wanted) -> bool:
         covers = self._covered(tops, wanted)
         files = {path: one for path, one in self.ledger.only_by(host).items() if covers(path)}
+        for path, one in files.items():
+            if self._resumed is not None and one.offset > 0:
+                # A host that was lost may have text from the previous attempt that never arrived.
+                files[path] = one._replace(offset=min(one.offset, self._resumed.get(path, -1)))
         states = self.agent(host).states([one.there for one in files.values()]) if files else []
         ready = [
             (path, files[path], state.entry)
@@ -277,7 +286,8 @@ class Exchange:
         if known and identity(known.theirs) == identity(theirs):
             return False
         if ours is None:
-            return not self.was_deleted(path)
+            # A worker that finds a table from an earlier run does not write the header again.
+            return not (self.was_deleted(path) or (written.offset > 0 and path.suffix in _TABLES))
         is_whole = written.action in (Action.REPLACES, Action.MOVES)
         is_tail = _is_tail(written, theirs)
         if known and identity(known.ours) == identity(ours):
@@ -303,9 +313,12 @@ class Exchange:
         ) as file:
             if not self._is_needed(path, written, theirs):
                 return
-            if path not in self.fetched and size:
+            if size and not written.offset and _repeats_header(file, size):
+                return
+            is_first = path not in self.fetched
+            if is_first and size:
                 self._extended.add(path)
-            elif path not in self.fetched and os.path.lexists(path):
+            elif not size and (is_first or path in self._extended) and os.path.lexists(path):
                 hard_link_or_copy(path, old := file.with_suffix(".old"))
                 self.replaced[path] = self.keep(old, "localhost", path)
             file.replace(path)
@@ -327,7 +340,9 @@ class Exchange:
             is_unchanged = identity(one.ours) == identity(entry_at(path.parent, path.name))
             # A file that vanishes without a report, as in a reboot, stays on the local host.
             if is_reported and is_unchanged and not self.agent(host).sees(one.there):
-                path.unlink()
+                if path in self._extended:
+                    self.replaced[path] = self.keep(path, "localhost", path)
+                path.unlink(missing_ok=True)
                 remove_empty_parents(path, list(tops))
                 gone[path] = one
         for path in gone:
@@ -336,6 +351,8 @@ class Exchange:
     def _follow_move(self, write: Write) -> None:
         """Offer the fetched files under their new names after a local worker has renamed them."""
         old, new = Path(write.source), Path(write.path)
+        extended = [path for path in self._extended if path.is_relative_to(old)]
+        self._extended.update(new / path.relative_to(old) for path in extended)
         known = self.fetched if write.action is Action.MOVES_FOLDER else self.fetched.keys() & {old}
         for path in [path for path in known if path.is_relative_to(old)]:
             moved = new / path.relative_to(old)
@@ -417,6 +434,14 @@ class _Requests(ResultRequests):
 def _is_tail(written: Written, theirs: Entry) -> bool:
     """Return whether a host's workers have only added text to the end of a file."""
     return 0 <= written.offset <= theirs.size
+
+
+def _repeats_header(file: Path, offset: int) -> bool:
+    """Return whether a file's first line appears again at `offset`."""
+    with file.open("rb") as opened:
+        first = opened.readline(_MOST_OPEN_BYTES)
+        opened.seek(offset)
+        return opened.read(len(first)) == first
 
 
 def _is_ready(state: State) -> bool:

@@ -37,12 +37,14 @@ class Ledger:
         files: the hosts that wrote each file.
         outputs: for each host, its Trainers' output directories and their paths on that host.
         removed: the (host, path) pairs that remote workers have deleted or renamed.
+        edited: the files that a worker has opened without discarding their contents.
     """
 
     def __init__(self) -> None:
         self.files: dict[Path, dict[str, Written]] = defaultdict(dict)
         self.outputs: dict[str, dict[Path, str]] = defaultdict(dict)
         self.removed: set[tuple[str, Path]] = set()
+        self.edited: set[Path] = set()
         self._folders: dict[str, dict[Path, str]] = defaultdict(dict)
         self._by_rank: dict[str, dict[Path, set[Path]]] = defaultdict(lambda: defaultdict(set))
         """For each host, the directories that are named after a rank, grouped by pattern."""
@@ -55,6 +57,8 @@ class Ledger:
         if write.action is Action.REMOVES:
             self.removed.add((host, path))
             return
+        if write.action in (Action.APPENDS_TO_NEW, Action.EDITS):
+            self.edited.add(path)
         folder = path if write.action is Action.SAVES_IN else path.parent
         self._folders[host][folder] = folder_of(write)
         if pattern := rank_pattern(write):

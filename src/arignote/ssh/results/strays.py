@@ -59,7 +59,10 @@ class Strays:
         if unmerged:
             why = ", and Arignote cannot safely merge its version with your local version"
             self._tell(sorted(unmerged), why)
-        if others := arrived - unmerged:
+        edited = (arrived - unmerged) & self._exchange.ledger.edited
+        if continued := {path for path in edited if ledger.top_of(path, tops)}:
+            self._tell(sorted(continued), " by appending to a file that only that host has")
+        if others := arrived - unmerged - continued:
             self._tell(sorted(others), " to a path that is not synced with the local host")
         if problems:
             self._console.say(

@@ -92,8 +92,8 @@ class ResultWrites:
         except OSError:
             keeping, offset = Action.APPENDS_TO_NEW, -1 if whole in self._absent else 0
         action = Action.REPLACES if "w" in mode or "x" in mode else keeping
-        # Appended binary data is often a resumed download.
-        self.record(action, whole, offset=offset if "a" in mode and "b" not in mode else -1)
+        # Appended binary data is often a resumed download, and "a+" lets the script read the file.
+        self.record(action, whole, offset=offset if mode.replace("t", "") == "a" else -1)
 
     def note_absence(self, whole: str) -> None:
         """Note that the script knows a file to be missing, so it may start it with a header."""

@@ -23,6 +23,7 @@ def report_and_exit(error, _):
 
 
 failure.report_and_exit = report_and_exit
+dist.ProcessGroup.get_group_store = None  # PyTorch 2.8 does not have this method.
 
 
 def new_model():
@@ -52,9 +53,19 @@ for has_closure in (False, True):
         train(new_model(), 0.1 + rank, has_closure=has_closure)
     assert isinstance(stop.value.code, UserError)
 
+# Steps that precede the wrapper's first forward pass neither count nor use up the comparison.
+model = new_model()
+train(model.module, 0.1 + rank)
+(optimizer := torch.optim.SGD(model.parameters(), 0.1)).step()
+optimizer.param_groups[0]["lr"] += rank
+model(torch.ones(2)).sum().backward()
+with pytest.raises(SystemExit, match="lr"):
+    optimizer.step()
+
 # Rank 0 tries another learning rate before all workers train.
 same_optimizers._WAIT_SECONDS = 0.2
 model = new_model()
+model(torch.ones(2)).sum().backward()
 rank or train(model.module, 1e-7)
 dist.barrier()
 train(model, 0.1)
