@@ -98,7 +98,9 @@ def reads(tmp_path, monkeypatch):
 
 
 def contents(folder, gb):
-    (fingerprint := Fingerprint([str(folder)], gb)).listed()
+    fingerprint = Fingerprint([str(folder)], gb)
+    while not fingerprint.listed().amount.is_whole:
+        pass
     return fingerprint.contents()
 
 
