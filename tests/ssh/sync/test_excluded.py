@@ -359,7 +359,7 @@ time.sleep(3600)
         ("go.py", [], {"program": "python", "arguments": ["-X", "dev", "go.py"]}, "run go.py on"),
         ("data/", ["--copy=data"], {}, "data is excluded by .arignoteignore"),
         ("a\\b", [], {}, "line 1 of .arignoteignore is not a valid pattern"),
-        ("", ["--set=launch.copy_gb=0.000001"], {}, "does not need in .arignoteignore"),
+        ("", ["--set=launch.copy_gb=0.0000005"], {}, "does not need in .arignoteignore"),
     ],
 )
 def test_mistakes_stop_the_run_before_anything_is_sent(
