@@ -11,7 +11,7 @@ SCRIPT = Path(__file__).parent / "user_scripts" / "missed.py"
 @pytest.mark.parametrize(
     ("bits", "cases"),
     [
-        (32, "unused all_used split_backward unfrozen left_alone replaced_optimizer refused"),
+        (32, "unused all_used split_backward unfrozen left_alone replaced_optimizer gan refused"),
         pytest.param(8, "unused unfrozen", marks=pytest.mark.slow),
     ],
 )

@@ -98,14 +98,15 @@ def require_change_on_all(ddp: Any, passes: int) -> None:
     # The store may have ended with the script of worker 0.
     with suppress(dist.DistError):
         if not default_store().check(keys):
+            when = f" in backward pass {passes + 1:,}," if passes else ""
             stop(
-                f"{_UNFROZEN}, but in backward pass {passes + 1:,}, only some workers train these "
-                "layers. Freeze and unfreeze the same layers on all workers at the same step."
+                f"{_UNFROZEN}, but{when} only some workers train these layers. Freeze and "
+                "unfreeze the same layers on all workers at the same step."
             )
 
 
 def _key(passes: int, rank: int) -> str:
-    # A key that another DDP module has left can hide a mistake, but cannot stop a correct run.
+    # A key from an earlier change or another module can hide a mistake, but stops no correct run.
     return f"arignote/unfrozen/{passes}/{rank}"
 
 

@@ -50,6 +50,12 @@ def watch_frozen(ddp: Any) -> None:
         _passes_of(ddp)
 
 
+def count_pass(ddp: Any) -> None:
+    """Record that qsgd's hook has begun a pass, which it does equally often on all workers."""
+    if (passes := _of_reducer.get(ddp.reducer)) is not None:
+        passes.count += 1
+
+
 def unfrozen_names(ddp: Any) -> set[str]:
     """Return the names of the parameters that all workers have unfrozen and trained so far."""
     passes = _of_reducer.get(ddp.reducer)
@@ -73,7 +79,7 @@ class _Passes:
     def __init__(self, ddp: Any) -> None:
         self._ddp = weakref.ref(ddp)
         self._trained, self._frozen = reducer_passes.split_parameters(ddp)
-        self._handles: list[Any] = [_patch_of_expected_passes.hold(), _patch_of_backward.hold()]
+        self._handles: list[Any] = [_patch_of_expected_passes.hold()]
         self._nodes: dict[int, Any] = {}
         """The hooked gradient accumulators by parameter id. Autograd does not keep them alive."""
         self._is_started = False
@@ -84,9 +90,10 @@ class _Passes:
         """The ids of the unfrozen parameters whose gradients have been averaged."""
         self._was_late = False
         """Whether the last synchronizing pass has averaged any of them."""
-        self._number = self._next_number = 0
-        """The number of earlier passes. A forward pass without a backward pass does not count."""
-        self._has_expected = False
+        self.count = 0
+        """The number of passes that qsgd's hook has begun. It stays 0 without that hook."""
+        self._number = 0
+        """The value of `count` before the expected pass."""
         self._arrived: set[int] = set()
         """The ids of the parameters that got a gradient in the synchronizing pass."""
         self._used: set[int] = set()
@@ -99,7 +106,7 @@ class _Passes:
         """Begin to follow the backward passes, which costs a little time for each parameter."""
         if not self._is_started:
             self._is_started = True
-            self._handles.append(_patch_of_forward.hold())
+            self._handles += [_patch_of_backward.hold(), _patch_of_forward.hold()]
             self._used = {id(one) for one in self._trained if one.grad is not None}
         # DDP keeps the accumulators alive, but we can only get them from trainable parameters.
         for parameter in filter(_requires_grad, (*self._trained, *self._unfrozen)):
@@ -121,12 +128,14 @@ class _Passes:
     def expect(self) -> None:
         """Record that the reducer will synchronize the next backward pass."""
         has_begun, self._unfrozen = bool(self._unfrozen), []
-        self._number, self._has_expected = self._next_number, True
+        self._number = self.count
         if any(map(_requires_grad, self._frozen)):
             self._unfrozen = late_gradients.to_average(
                 self._ddp(), self._trained, self._frozen, has_begun=has_begun
             )
-        if bool(self._unfrozen) != self._was_late:
+        has_changed = bool(self._unfrozen) != self._was_late
+        # An entirely frozen module, such as a GAN's discriminator, synchronizes nothing.
+        if has_changed and (self._unfrozen or any(map(_requires_grad, self._trained))):
             late_gradients.announce_change(self._number)
         if self._unfrozen or (self._is_started and not self._has_all_hooks):
             self.start()
@@ -143,7 +152,6 @@ class _Passes:
 
     def after_backward(self, backward: Callable[..., None]) -> None:
         """Complete the pass if it synchronizes, and if it has reached this module."""
-        self._next_number = self._number + self._has_expected
         if not (self._is_expected and self._arrived):
             return
         self._is_expected = False

@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 from arignote.base.errors import UserError
-from arignote.drop_in.ddp import missed_gradients
+from arignote.drop_in.ddp import late_gradients, missed_gradients
 
 dist.init_process_group("gloo")
 RANK, WORKERS = dist.get_rank(), dist.get_world_size()
@@ -168,11 +168,21 @@ def replaced_optimizer():
     assert torch.equal(first, net.body.weight.grad)
 
 
+def gan():
+    """A discriminator with unfrozen layers is frozen entirely in every other step."""
+    ddp = DistributedDataParallel(net := only_head())
+    optimizer = torch.optim.SGD(net.parameters(), 0.1)
+    with patch.object(late_gradients, "announce_change", wraps=late_gradients.announce_change) as f:
+        train(ddp, optimizer, 6, lambda step: net.requires_grad_(step % 2 == 0))
+    assert f.call_count == 1 and weights_are_equal(net)
+
+
 def unfrozen_layer_drifts():
     def before_step(step):
         net.body.requires_grad_(step > 0)
         if step == 0 and RANK == 0:
-            ddp(*batch(0, 0, 0))  # This must not count as a pass.
+            ddp(*batch(0, 0, 0))  # This must not count as a pass, nor must the next line.
+            torch.ones((), requires_grad=True).backward()
         if step == 5:
             net.body.bias.data += RANK
 
