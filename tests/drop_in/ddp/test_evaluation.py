@@ -3,8 +3,10 @@
 from pathlib import Path
 
 import pytest
+import torch
 from pretended_hosts import fork_on_hosts
 
+from arignote.base.internals.autograd import nodes_of_outputs
 from arignote.drop_in.evaluation.triggers import Frequency
 
 PROGRAM = Path(__file__).parents[2] / "support/worker_checks/evaluating.py"
@@ -82,3 +84,14 @@ def test_a_trigger_in_more_than_a_quarter_of_the_steps_is_a_habit(period, is_hab
     found = [frequency.is_habit(step) for step in range(1, 300, period) for _ in range(3)]
     assert not found[0] and set(found[-12:]) == {is_habit}
     assert not frequency.is_habit(400)
+
+
+def test_outputs_may_raise_a_key_error_for_unknown_attributes():
+    class AttrDict(dict):
+        __getattr__ = dict.__getitem__
+
+    class Record:
+        __getattr__ = {}.__getitem__
+
+    loss = torch.ones(1, requires_grad=True).sum()
+    assert nodes_of_outputs(AttrDict(loss=loss, more=Record())) == [loss.grad_fn]

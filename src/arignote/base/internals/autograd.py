@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Callable, Mapping
+from dataclasses import is_dataclass
 from types import FrameType
 from typing import Any
 
@@ -60,15 +61,14 @@ def nodes_of_outputs(outputs: Any) -> list[Any]:
     for _ in range(_MOST_DEPTH):
         values, level = level, []
         for value in values:
-            if hasattr(value, "grad_fn"):
+            if isinstance(value, torch.Tensor):
                 # An in-place operation replaces the node of a view, but keeps that of its base.
-                base = getattr(value, "_base", None)
-                nodes += filter(None, (value.grad_fn, getattr(base, "grad_fn", None)))
+                nodes += filter(None, (value.grad_fn, getattr(value._base, "grad_fn", None)))
             elif isinstance(value, list | tuple):
                 level += value
             elif isinstance(value, Mapping):
                 level += value.values()
-            elif hasattr(value, "__dataclass_fields__"):
+            elif is_dataclass(value):
                 level += getattr(value, "__dict__", {}).values()
     return nodes
 
