@@ -88,16 +88,23 @@ class LocalWeights:
         self.masters.follow_weights()
         self._has_averaged = True  # Steps that the block has made up for would reset this.
 
+    def reload_average(self) -> bool:
+        """Load the average if the script has restored an earlier backup; return whether it had."""
+        if not (self._has_averaged and self.replaced and self.replaced.has_undone_averaging()):
+            return False
+        with self.averaging():
+            self._driver.reload_average(self._replica)
+        return True
+
     def before_update(self, optimizer: Optimizer | None, *, runs_rule: bool) -> None:
         """Run the checks before an optimizer update. With `runs_rule`, this may be collective.
 
         Args:
             optimizer: None if the script has skipped the step, or the optimizer is not tracked yet.
         """
-        if self._has_averaged and self.replaced and self.replaced.has_undone_averaging():
-            with self.averaging():
-                self._driver.reload_average(self._replica)
-        self._has_averaged = False
+        if self._has_averaged:
+            self.reload_average()
+            self._has_averaged = False
         if optimizer is not None:
             self.masters.before_update(optimizer)
         if self.replaced is not None and self.replaced.before_step(runs_rule=runs_rule):

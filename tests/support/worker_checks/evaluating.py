@@ -160,20 +160,23 @@ def drops_a_forward_pass():
 
 
 def one_worker_cannot_average():
-    """The first worker stays away from collectives until the others have evaluated."""
+    """The others wait until the first worker can average too, or until it calls a collective."""
     loop = Loop()
-    for obstacle in "loaded", "pending":
+    for obstacle in "loaded", "pending", "lasting":
         backup = copy.deepcopy(loop.train().module.state_dict())
         loss = loop.loss()
-        if RANK or obstacle == "loaded":
+        if RANK or obstacle != "pending":
             del loss
-        if not RANK and obstacle == "loaded":
-            loop.module.load_state_dict({name: -one for name, one in backup.items()})
-        loop.evaluate()
-        Path(f"{obstacle}-{RANK}").touch()
-        wait_for_file(f"{obstacle}-{SIZE - 1}")
-        loop.module.load_state_dict(backup)
-    assert loop.averagings == 0
+        if RANK == 0:
+            if obstacle != "pending":
+                loop.module.load_state_dict({name: -one for name, one in backup.items()})
+            loop.evaluate()
+            loss = None
+            if obstacle == "loaded":
+                loop.module.load_state_dict(backup)
+        assert are_equal(loop.evaluate()) == (obstacle != "lasting")
+    loop.module.load_state_dict(backup)
+    assert loop.averagings == 2
 
 
 def leaves_an_average_after_small_edits():
@@ -243,7 +246,11 @@ def loses_no_update(shares=False, restores=False):
         torch.testing.assert_close(flat(loop.module), sum(gathered(total)), atol=1e-5, rtol=0)
         assert are_equal(flat(loop.module))
         if restores:
+            average = flat(loop.module)
             loop.module.load_state_dict(backup)
+            if count % 2:
+                loop.model.eval()
+                assert torch.equal(flat(loop.module), average)
 
 
 def loses_no_update_with_a_backup():
@@ -308,8 +315,7 @@ def leaves_loaded_weights():
                 loop.model.eval()
         assert loop.evaluate() == loop.evaluate(average)
         loop.module.load_state_dict(backup)
-        if order == "backup load eval":
-            assert are_equal(loop.evaluate()), "the trained weights are evaluated after the EMA"
+        assert are_equal(loop.evaluate()), "the trained weights are evaluated after the EMA"
         assert not loop.train(1).steps.session.driver.replaced
 
 

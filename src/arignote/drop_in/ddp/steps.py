@@ -299,6 +299,14 @@ class Steps(EntryPoint):
         if self._buffers is not None:
             broadcast_now(session.module, self._ignored_buffers, session.comm)
 
+    def reload_average(self) -> bool:
+        """Load the average if the script has restored an earlier backup; return whether it had."""
+        session = self.session
+        if not (session.weights and self.can_average() and session.weights.reload_average()):
+            return False
+        session.record.checksums.clear()
+        return True
+
     def make_up_step(self) -> None:
         """Run the rule without an optimizer update."""
         Session.step_without_update([self.session])

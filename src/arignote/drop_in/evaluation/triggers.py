@@ -59,6 +59,9 @@ class Model(Protocol):
         All ranks must call this.
         """
 
+    def reload_average(self) -> bool:
+        """Repeat the last averaging locally if the script has undone it; return whether it had."""
+
     def make_up_step(self) -> None:
         """Run the rule without an optimizer update, to make up for a skipped step."""
 
@@ -101,9 +104,10 @@ class Evaluations:
         self._votes = _votes_of(progress)
         self.pending = PendingPasses()
         self._first_step = rule.steps
-        self._frequencies: dict[tuple[float, bool], Frequency] = defaultdict(Frequency)
-        """The keys are `_FORWARD` or the evaluated module's share of the trained parameters, and
-        whether a backward pass was pending."""
+        self._step = 0
+        """The step of the last trigger, which stays the same if the averaging makes up steps."""
+        self._frequencies: dict[float, Frequency] = defaultdict(Frequency)
+        """The keys are `_FORWARD`, or the evaluated module's share of the trained parameters."""
         self._averagings = 0
         self._averaged_at = self._own.position.passes, rule.steps
         self._last_vote: Place | None = None
@@ -131,31 +135,31 @@ class Evaluations:
         model, rule, own = self._model(), self._rule, self._own
         # Exit handlers and forked children may evaluate too, but cannot reach the other workers.
         is_running = collectives.progress is self._progress and os.getpid() == process().pid
-        if model is None or not is_running:
+        if model is None or not is_running or self.pending.awaits_backward():
             return
-        is_pending = self.pending.awaits_backward()
-        if self._frequencies[trigger, is_pending].is_habit(rule.steps - self._first_step):
-            return
-        # A worker that has skipped all steps since the last averaging must still vote.
-        if (own.position.passes, rule.steps) == self._averaged_at:
+        if has_stepped := rule.steps != self._averaged_at[1]:
+            self._step = rule.steps - self._first_step
+        if self._frequencies[trigger].is_habit(self._step):
             return
         place = Place(*own.position, own.forwards, self._number, self._averagings)
-        if place == self._last_vote:
-            return
+        # A worker that has skipped all steps since the last averaging must still vote.
+        is_due = (place.passes, rule.steps) != self._averaged_at and place != self._last_vote
         # Later steps could not write to tensors that were created in inference mode.
         with internals.untraced(), torch.inference_mode(False), torch.no_grad():
-            if is_pending or not model.can_average():
-                self._votes.decline(place)
-                return
-            self._last_vote = place
-            has_stepped = rule.steps != self._averaged_at[1]
-            if self._votes.agree_to_average(place, self._slots, has_stepped=has_stepped):
-                self._average(model)
+            # A worker that cannot average sends nothing, because it may yet restore its weights.
+            if is_due and model.can_average():
+                self._last_vote = place
+                if self._votes.agree_to_average(place, self._slots, has_stepped=has_stepped):
+                    self._average(model)
+                    return
+            if not has_stepped and model.reload_average():
+                torch.clear_autocast_cache()
 
     def _average(self, model: Model) -> None:
         rule, driver = self._rule, Driver(self._rule)
         sums = QuantizedSum(driver.transport, _WHAT, self._averagings)
         with collectives.within_rule(), model.averaging() as replica:
+            model.reload_average()  # This worker may have skipped all steps since a restore.
             self._slots.catch_up(model.make_up_step, _WHAT)
             driver.average(replica, sums.sum_, _WHAT)
         torch.clear_autocast_cache()  # It may hold casts of the old weights.

@@ -5,9 +5,6 @@ A worker that starts to evaluate announces its `Place` in the script, and waits 
 - If all workers announce that place, it proposes to average the weights.
 - If the progress updates (`checks/journal.py`) show that a worker has moved past the place, to a
   forward pass with gradients, a collective or its end, it proposes not to average.
-- It proposes the same if a worker has declined at that place, for example because its script has
-  loaded an EMA. But a worker that has declined there too waits, because the others may also be
-  about to restore their trained weights.
 - It also proposes that after a timeout, since a worker may be waiting for a file, for example. The
   timeout does not run during a network outage, or while a slower worker is still training.
 
@@ -42,7 +39,6 @@ _NAP_SECONDS = 0.0005, 0.01
 """The shortest and the longest pause between two polls."""
 _REMEMBERED = 8
 """The number of timed-out votes for which a late worker is still recognized."""
-_DECLINED = "declined"
 
 
 class Place(NamedTuple):
@@ -67,8 +63,6 @@ class Votes:
         self._store: Any = getattr(process().groups.workers, "store", None) or default_store()
         self._arrived: dict[Place, dict[int, bool]] = {}
         """For each place, the workers that have announced it, and whether each has new steps."""
-        self._declined: dict[tuple[int, int], Place] = {}
-        """For each rank and module, the last place at which that worker could not average."""
         self._failed: Place | None = None
         """The place of the last failed vote that another worker has reported."""
         self._timed_out: deque[Place] = deque(maxlen=_REMEMBERED)
@@ -100,20 +94,8 @@ class Votes:
             journal.exchange([place, None])
         return agrees
 
-    def decline(self, place: Place) -> None:
-        """Tell the other workers that this worker evaluates at `place`, but cannot average."""
-        if not self._has_declined(self._comm.rank, place):
-            self._declined[self._comm.rank, place.module] = place
-            self._journal.exchange([place, _DECLINED])
-
-    def _has_declined(self, rank: int, place: Place) -> bool:
-        return self._declined.get((rank, place.module)) == place
-
     def _on_news(self, rank: int, news: Any) -> None:
         place, has_stepped = Place(*news[0]), news[1]
-        if has_stepped == _DECLINED:
-            self._declined[rank, place.module] = place
-            return
         if has_stepped is None:
             self._failed = place
             self.reports_forwards = True
@@ -157,10 +139,6 @@ class Votes:
             has_left = peer.has_left and not self._journal.own.has_left
             return has_trained or has_left or calls > place.collectives
 
-        absent = (rank for rank in self._comm.others if rank not in self._arrived[place])
-        is_unable = any(self._has_declined(rank, place) for rank in absent)
-        if is_unable and not self._has_declined(self._comm.rank, place):
-            return True
         return self._failed == place or any(map(is_past, self._journal.peers))
 
     def _time_out(self, place: Place) -> None:

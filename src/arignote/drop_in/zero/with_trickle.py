@@ -175,6 +175,10 @@ class Trickling:
         finally:
             self._masters.detach()
 
+    def reload_average(self) -> bool:
+        """Return False, because the script's backups of ZeRO's weights are not tracked."""
+        return False
+
     def make_up_step(self) -> None:
         """Run the rule without an optimizer update."""
         self.rule.step(self._masters, StepInput(1.0))
