@@ -60,7 +60,8 @@ def test_one_host_is_plain_fsdp(cli, rule):
 @pytest.mark.parametrize(
     "names",
     [
-        "fast_link unknown_optimizer all_reduce_hook turns_of_layers two_models drifting_shards",
+        "fast_link unknown_optimizer all_reduce_hook turns_of_layers merges two_models "
+        "drifting_shards",
         "drawn_scripts",
     ],
 )

@@ -93,6 +93,7 @@ def test_auto_says_why_it_stays_on_qsgd(cli):
         "optimizer=fused_l2": "FusedAdam with coupled weight decay",
         "habit=reads": "reads the averaged gradients",
         "habit=edits": "modifies the weights outside",
+        "habit=merges": "modifies frozen weights",
         "habit=gathers": "collective calls send 40,000 bytes",
         "habit=separate": "a separate SGD",
         "habit=slow_pass": "update pass would take about 900 ms",

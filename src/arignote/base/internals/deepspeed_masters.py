@@ -46,6 +46,12 @@ def flat_tensors(zero: Any) -> list[torch.Tensor]:
     return list(zero.single_partition_of_fp32_groups)
 
 
+def trained_ids(zero: Any) -> set[int]:
+    """Return the ids of the parameters that have master weights, even if they are frozen now."""
+    groups = zero.fp16_groups if _is_stage_3(zero) else zero.bit16_groups
+    return {id(parameter) for group in groups for parameter in group}
+
+
 def partitions(zero: Any) -> list[Partition]:
     """Return the layout of each of the `flat_tensors`."""
     if not _is_stage_3(zero):

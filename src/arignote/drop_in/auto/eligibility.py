@@ -214,6 +214,10 @@ class Watch:
             return "no torch.optim.Optimizer holds the model's parameters"
         return self._obstacle
 
+    def is_frozen(self, parameter: Tensor) -> bool:
+        """Return whether one of the model's parameters must be checked as a frozen weight."""
+        return not parameter.requires_grad
+
     def last_obstacle(self) -> str:
         """Return the first reason not to switch, including checks that need a completed step."""
         return self.obstacle() or next(self._obstacles_at_end(), "")

@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Sequence
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
@@ -83,7 +83,7 @@ class Qsgd:
         self._comparison = _comparison()
         self._has_begun = False
         self._meter = meter()
-        self._shards: WeakSet[Shard] = WeakSet()
+        self._shards: WeakKeyDictionary[Shard, None] = WeakKeyDictionary()
         """The shards of all models that have run a backward pass while `auto` is deciding."""
         self._first: set[int] = set()
         """The ids of the parameters that were trained in the first pass."""
@@ -111,7 +111,7 @@ class Qsgd:
             self._begin(name, shards)
         driver = self.link.driver
         if driver.trial is not None:
-            self._shards.update(shards)
+            self._shards.update(dict.fromkeys(shards))
         driver.choose()
         self._meter.note_pass(driver.choice.settled)
         driver.estimate_speedup(takes_shares=False)

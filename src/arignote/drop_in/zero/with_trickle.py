@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import torch
 
 from arignote.base import internals
-from arignote.base.internals import deepspeed
+from arignote.base.internals import deepspeed, deepspeed_masters
 from arignote.base.log import logger
 from arignote.base.outage import timeout_for_outage
 from arignote.base.step_numbers import continue_after, pass_count, step_name, step_number
@@ -89,7 +89,7 @@ class Trickling:
         process().rules_without_session.append(self)
         self.evaluations = Evaluations(self, self.rule, slots, progress, self._number)
         _watch_passes()
-        self._frozen = _frozen_check(engine.module, everyone.size)
+        self._frozen = _frozen_check(engine, everyone.size)
         trainer.count_tokens_alone()
         waits = TrickleWaits(self.rule).since_last_call
         remedies = Remedies(takes_shares=False)
@@ -208,12 +208,13 @@ class Trickling:
         self._driver.free()
 
 
-def _frozen_check(module: torch.nn.Module, size: int) -> FrozenCheck:
+def _frozen_check(engine: Any, size: int) -> FrozenCheck:
     """Return a check of the frozen weights that all workers hold; `drift.py` checks partitions."""
+    module, trained = engine.module, deepspeed_masters.trained_ids(engine.optimizer)
     names = [
         name
         for name, weight in module.named_parameters()
-        if not weight.requires_grad and deepspeed.group_of(weight) is None
+        if id(weight) not in trained and deepspeed.group_of(weight) is None
     ]
     return FrozenCheck(f"DeepSpeed({type(module).__name__})", module, names, range(size), mail())
 

@@ -76,6 +76,17 @@ def turns_of_layers():
             train(model, 1, optimizer)
 
 
+def merges():
+    with decision("modifies frozen weights"):
+        model = build("auto")
+        model[0].requires_grad_(False)
+        optimizer = adam(model)
+        for _ in range(8):
+            train(model, 1, optimizer)
+            local_tensor(model[0].weight).detach().add_(0.01)
+    assert_one_model(model)
+
+
 def two_models():
     with decision():
         models = build("auto"), build("auto", seed=1)

@@ -84,6 +84,15 @@ def changes_frozen_weights(stage):
     return {}
 
 
+def freezes_for_a_while(stage):
+    """ZeRO trains this layer, so it must not be compared as a frozen layer."""
+    engine = build(stage)
+    engine.module[0].requires_grad_(False)
+    train(engine, 3).module[0].requires_grad_(True)
+    train(engine, 20)
+    return {}
+
+
 def evaluates_without_a_group(stage):
     """This must be the last case."""
     engine = train(build(stage), 8)

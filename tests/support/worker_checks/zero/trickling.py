@@ -333,7 +333,10 @@ def stays(habit="", stage=2, **options):
     bias = engine.module[0].bias
     other = train(build(2), 1) if habit == "engines" else None
     separate = torch.optim.SGD([torch.zeros(1, requires_grad=True)], 0.1)
+    if habit == "merges":
+        engine.module.base = torch.nn.Parameter(torch.zeros(3), requires_grad=False)
     habits = {
+        "merges": lambda: engine.module.base.data.add_(1),
         "reads": lambda: safe_get_full_grad(bias),
         "edits": lambda: safe_set_full_fp32_param(bias, safe_get_full_fp32_param(bias) / 2),
         "gathers": lambda: dist.all_reduce(torch.zeros(10_000)),
