@@ -9,7 +9,7 @@ pytestmark = NEEDS_DEEPSPEED
 def test_what_prevents_the_averaging_and_frozen_weights_that_diverge(cli):
     names = "drops_a_forward_pass", "changes_frozen_weights", "leaves_offloaded_weights"
     names += "freezes_for_a_while", "evaluates_without_a_group"
-    cases = [f"{name},stage=2" for name in names]
+    cases = ["freezes_for_a_while,stage=3", *(f"{name},stage=2" for name in names)]
     _, said = run(cli, "ab", "trickle:one_in=15,delay=2", cases, program="evaluating.py")
     assert said.count("the frozen weights of DeepSpeed(Sequential) differ") == 1, said
 

@@ -89,18 +89,19 @@ class Drift:
         if self._steps == self._next:
             self._next += self._interval
             self._interval = min(2 * self._interval, _RARELY)
-            self._taken = self._take(engine.module, trickling)
+            self._taken = self._take(engine, trickling)
 
-    def _take(
-        self, module: nn.Module, trickling: Trickling | None
-    ) -> tuple[Layout, Reading] | None:
+    def _take(self, engine: Any, trickling: Trickling | None) -> tuple[Layout, Reading] | None:
+        module = engine.module
+        # The rule also trains a layer that the script has frozen for a while.
+        trained = deepspeed_masters.trained_ids(engine.optimizer) if trickling else set()
         # Skip unpartitioned frozen weights, which plain DeepSpeed also replicates without syncing.
         parts = {
             name: sample(part, _ELEMENTS)
             for name, weight in module.named_parameters()
             if (
                 trickling is None
-                if weight.requires_grad
+                if weight.requires_grad or id(weight) in trained
                 else deepspeed.group_of(weight) is not None
             )
             if can_sample(part := deepspeed.stored_part(weight)) and part.is_floating_point()

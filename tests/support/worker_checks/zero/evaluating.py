@@ -86,9 +86,9 @@ def changes_frozen_weights(stage):
 
 def freezes_for_a_while(stage):
     """ZeRO trains this layer, so it must not be compared as a frozen layer."""
-    engine = build(stage)
+    engine = train(build(stage), 3 * (int(stage) == 3))
     engine.module[0].requires_grad_(False)
-    train(engine, 3).module[0].requires_grad_(True)
+    train(engine, 8).module[0].requires_grad_(True)
     train(engine, 20)
     return {}
 
