@@ -161,7 +161,7 @@ def test_a_container_keeps_caches_and_the_mirror_on_its_large_disk(site):
     _, err = site.run("import json; rank and write('got', json.dumps(dict(os.environ)))")
     got = json.loads(site.files()["got"])
     assert got["HF_HOME"] == site.environment["HF_HOME"] and Path(got["PWD"]).is_relative_to(volume)
-    assert not got.keys() & {"TRITON_PTXAS_PATH", "GLOO_SOCKET_IFNAME"}
+    assert "TRITON_PTXAS_PATH" not in got and got["GLOO_SOCKET_IFNAME"] == "lo"
     assert "GLOO_SOCKET_IFNAME is not forwarded to me@b, because the network interface" in err
 
 
