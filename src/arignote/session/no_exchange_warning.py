@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from traceback import walk_stack
 from types import ModuleType
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -142,7 +142,7 @@ def _say() -> None:
     sys.stderr.write(on_own_line(f"arignote: {wording.alone(_said)}\n"))
 
 
-def _stop_for_mpi() -> NoReturn:
+def _stop_for_mpi() -> None:
     from arignote.base import failure
 
     hosts = json.loads(os.environ[HOSTS_VARIABLE])
