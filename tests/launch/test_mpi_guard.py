@@ -151,6 +151,28 @@ def test_only_direct_is_the_opt_out(call, monkeypatch, mode):
         prepare(TWO, ["python"])
 
 
+@pytest.mark.parametrize("option", ["-H", "--host", "-hosts", "--hostfile=all", "-f"])
+def test_hosts_among_the_arguments_of_mpirun_need_the_opt_out(call, option):
+    assert not lacks_opt_out(Launch(workers=2, mpirun_arguments=["-x", "host"]))
+    with pytest.raises(UserError, match=r"start MPI on the hosts in launch\.mpirun_arguments"):
+        prepare(Launch(workers=2, mpirun_arguments=[option, "b"]), ["python"])
+
+
+@pytest.mark.parametrize("name", ["HYDRA_HOST_FILE", "PRTE_MCA_prte_default_hostfile"])
+def test_a_hostfile_in_the_environment_needs_the_opt_out(call, monkeypatch, name):
+    monkeypatch.setenv(name, "hosts")
+    assert not lacks_opt_out(Launch(workers=2, hosts=["localhost:2"]))
+    with pytest.raises(UserError, match=f"start MPI on the hosts in {name}"):
+        prepare(Launch(workers=2), ["python"])
+
+
+def test_chaos_keeps_mpi_for_a_script_on_one_named_host(call, monkeypatch):
+    given = []
+    monkeypatch.setattr("arignote.tools.chaos.chaos", lambda words, **_: given.extend(words))
+    call("chaos --hosts localhost:2 train.py")
+    assert "/mpirun " in call(shlex.join([given[0], "--dry-run", *given[1:]]))[1]
+
+
 def test_the_opt_out_stays_in_the_launcher(call, monkeypatch):
     monkeypatch.setenv("ARIGNOTE_CONNECT", "direct")
     launched = prepare(TWO, ["python"])

@@ -93,4 +93,4 @@ def test_the_trainer_switches_evaluates_saves_and_resumes(lab):
     whole = torch.load(lab.project / "whole/pytorch_model.bin")
     here, there = (torch.load(lab.project / f"resumed-{rank}.pt") for rank in range(2))
     assert all(torch.equal(whole[name], weight) for name, weight in here.items())
-    assert not torch.equal(here["1.weight"], there["1.weight"])
+    assert torch.equal(here["1.weight"], there["1.weight"]), "the evaluation averages the weights"

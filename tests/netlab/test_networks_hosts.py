@@ -1,6 +1,7 @@
 """Which network the workers of a run over ssh take if the hosts have several."""
 
 import json
+import sys
 from ipaddress import ip_address
 
 import pytest
@@ -57,3 +58,13 @@ def test_the_network_of_the_named_address_or_interface_wins(lab, variable, host)
     )
     assert "The workers connect over TLS.\n" in lab.log("run")
     assert places(lab) == {"10.78.0.1", "10.78.0.2"}
+
+
+def test_a_remote_host_stays_remote_if_any_address_can_be_bound(netlab):
+    code = (
+        "from arignote.launch_common.hosts import is_here; "
+        "print([is_here(one) for one in ('10.77.0.1', '127.0.1.1', '10.77.0.2')])"
+    )
+    allow = "echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind"
+    done = netlab("2", "1gbit", "--", "sh", "-ec", f'{allow}; {sys.executable} -c "{code}"')
+    assert done.out == "[True, True, False]\n"

@@ -49,18 +49,19 @@ def chaos(
     """
     from arignote.tools.chaos import chaos as inject
 
-    _check_hosts(arguments)
+    arguments = _with_launcher(arguments)
     return 0 if inject(arguments, faults=kills, seed=seed, runs=runs, kinds=kinds) else 1
 
 
-def _check_hosts(arguments: tuple[str, ...]) -> None:
-    """Raise a UserError if the runs need MPI on remote hosts and the user has not allowed it.
+def _with_launcher(arguments: tuple[str, ...]) -> tuple[str, ...]:
+    """Return arguments that start a script with MPI, because it has no snapshots over ssh.
 
-    A script needs MPI too, because it cannot recover from snapshots in a run over ssh.
+    Raises:
+        UserError: the runs need MPI on remote hosts, and the user has not allowed it.
     """
     from arignote.config.load import resolve
-    from arignote.launch_common.hosts import launch_section
-    from arignote.launch_common.mpi_guard import require_opt_out
+    from arignote.launch_common.hosts import find_allocation, launch_section
+    from arignote.launch_common.mpi_guard import has_opted_out, require_opt_out
     from arignote.tools.chaos import has_script
 
     command, words = train, [*arguments]
@@ -72,3 +73,7 @@ def _check_hosts(arguments: tuple[str, ...]) -> None:
     settings = resolve([("", {"launch": launch})]).launch
     if settings.launcher != "ssh":
         require_opt_out(settings)
+    has_hosts = (settings.hosts or settings.hostfile) and find_allocation() is None
+    if command is run and has_hosts and settings.launcher == "auto" and not has_opted_out():
+        return "run", "--set", "launch.launcher=mpirun", *words
+    return arguments

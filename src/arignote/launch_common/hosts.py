@@ -302,9 +302,12 @@ def is_here(host: str) -> bool:
         return True
     try:
         address = str(socket.getaddrinfo(host, None, type=socket.SOCK_DGRAM)[0][4][0])
-        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
-            # Only an address of this machine can be bound to.
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            # Only an address of this machine can be bound to. With ip_nonlocal_bind, any IPv4
+            # address can, but there is no route from it. Connecting a UDP socket sends nothing.
             probe.bind((address, 0))
+            probe.connect(probe.getsockname())
     except (OSError, UnicodeError):  # UnicodeError: it is too long for a name
         return False
     return True

@@ -6,11 +6,17 @@ command that starts or writes something before that point also calls `require_op
 
 from __future__ import annotations
 
+import os
+import re
+
 from arignote.base.errors import UserError, sentences, shorten
 from arignote.base.mpi_advice import OPT_OUT, RISK
 from arignote.comm import connect_mode
 from arignote.config.settings import Launch
 from arignote.launch_common.hosts import find_allocation, is_here, named_hosts
+
+_HOST_OPTION = re.compile(r"(-H|-f|--?(hosts?|machinefile|rankfile)|\S*hostfile)(=.*)?")
+_HOSTFILE_VARIABLE = re.compile(r"(I_MPI_)?HYDRA_HOST_FILE|(OMPI|PRTE)_MCA_\w*default_hostfile")
 
 
 def has_opted_out() -> bool:
@@ -25,15 +31,21 @@ def guarded_hosts(settings: Launch) -> list[str]:
     Hosts that a scheduler has allocated do not count, and srun always runs in an allocation.
     """
     hosts = named_hosts(settings)
-    if not hosts or settings.launcher == "srun" or find_allocation() is not None:
+    # mpirun reads these lists itself, so we do not know their hosts.
+    lists = (
+        [] if hosts else list(filter(os.getenv, filter(_HOSTFILE_VARIABLE.fullmatch, os.environ)))
+    )
+    if any(map(_HOST_OPTION.fullmatch, settings.mpirun_arguments)):
+        lists.append("launch.mpirun_arguments")
+    if not (hosts or lists) or settings.launcher == "srun" or find_allocation() is not None:
         return []
-    return [host.name for host in hosts if not is_here(host.name)]
+    remote = [host.name for host in hosts if not is_here(host.name)]
+    return remote + [f"the hosts in {name}" for name in lists]
 
 
 def lacks_opt_out(settings: Launch) -> bool:
     """Return whether an MPI launch with these settings needs the opt-out, which is not set."""
-    has_hosts = settings.hosts or settings.hostfile
-    return bool(has_hosts and not has_opted_out() and guarded_hosts(settings))
+    return bool(guarded_hosts(settings)) and not has_opted_out()
 
 
 def require_opt_out(settings: Launch, *, action: str = "set", instead: str = "") -> None:

@@ -386,9 +386,8 @@ class Comparison:
 
     def _is_compared(self, use: Use) -> bool:
         path = self._here(use)
-        # The parent of a copied path only has the copied entries, which is all that a glob needs.
-        is_partial = use.how == LISTS and (is_in_mirror(f"{use.path}/*") or _is_general(path))
-        return os.path.lexists(path) and not is_partial and self._counts(path)
+        is_general = use.how == LISTS and _is_general(path)
+        return os.path.lexists(path) and not is_general and self._counts(path)
 
     def _compare_file(self, use: Use, own: Presence | None) -> Iterator[Mismatch]:
         path = self._here(use)
@@ -400,6 +399,10 @@ class Comparison:
                 yield Mismatch(use.host, path, detail="its contents differ")
 
     def _compare_listing(self, use: Use, own: Presence | None) -> Iterator[Mismatch]:
+        # The parent of a copied path only has the copied entries, which is all that a glob needs.
+        # An empty directory next to a copy was created by the script.
+        if is_in_mirror(f"{use.path}/*") and not (own and own.names == {}):
+            return
         path = self._here(use)
         ours = examine([str(path)], self._since_ns, lists=True)
         if not (ours and ours.is_folder):
