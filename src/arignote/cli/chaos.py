@@ -67,7 +67,7 @@ def _with_launcher(arguments: tuple[str, ...]) -> tuple[str, ...]:
     command, words = train, [*arguments]
     if has_script(arguments):
         command, words = run, words[words[0] == "run" :]
-    given = command.make_context(command.name, words, parent=click.get_current_context()).params
+    given = command.make_context(command.name, [*words], parent=click.get_current_context()).params
     where = {name: given[name] for name in ("hosts", "hostfile", "config", "assignments")}
     launch = launch_section([layer for _, layer in given_layers(where, {})])
     settings = resolve([("", {"launch": launch})]).launch
