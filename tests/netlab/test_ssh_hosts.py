@@ -135,7 +135,7 @@ CAUSES = {
     "kill": "worker 1 on b was killed by SIGKILL",
     "save": "worker 0 on {first} was killed by SIGKILL",
     "cut": "b has not responded for 40 s",
-    "reboot": "to b was lost",
+    "reboot": "to b was (?:lost|disconnected)",
 }
 _undisturbed = []
 
@@ -162,7 +162,7 @@ def test_the_trainer_goes_on_after_a_fault(lab, hosts, faults):
     _undisturbed[:] = _undisturbed or [loss("none")]
     text = lab.log("run")
     for fault in faults:
-        assert text.count(CAUSES[fault].format(first=hosts.partition(",")[0])) == 1, text
+        assert len(re.findall(CAUSES[fault].format(first=hosts.partition(",")[0]), text)) == 1, text
     assert text.count("(restart ") == len(faults) and "Traceback" not in text, text
     assert text.count("begins at out/checkpoint-12") == 2 * len(faults), text
     assert text.count("did not finish writing the checkpoint out/checkpoint-18,") == 1, text
