@@ -1,5 +1,6 @@
 # Everything from nothing: `make train` runs the main job, `make test` the tests.
-PYTHON ?= python3
+# The pinned PyTorch has no build for a later Python. `make test-newest` covers the latest of both.
+PYTHON ?= python$(file < .python-version)
 VENV   := .venv
 BIN    := $(VENV)/bin
 READY  := $(VENV)/.ready
@@ -17,6 +18,7 @@ PIP := -m pip install --quiet --no-compile
 UV  := -m uv pip install --quiet --no-cache
 COMPILE := tests/support/helpers/compile_imports.py
 PINNED := --constraint constraints.txt
+NO_TRITON := --excludes tests/support/versions/excluded.txt
 DEEPSPEED := --no-deps --compile-bytecode deepspeed einops hjson msgpack ninja py-cpuinfo
 
 .PHONY: setup train lint types style imports collect pytest test test-cpu test-quiet test-slurm test-release wheels test-lowest setup-newest test-newest test-cuda test-programs docs clean
@@ -24,10 +26,10 @@ DEEPSPEED := --no-deps --compile-bytecode deepspeed einops hjson msgpack ninja p
 setup: $(READY)
 
 $(READY): pyproject.toml constraints.txt
-	@echo "setting up $(VENV) (a minute or more, 3.2 GB)"
+	@echo "setting up $(VENV) (a minute or more, 6.6 GB)"
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	@$(BIN)/python $(PIP) $(PINNED) --no-deps uv torch
-	@$(BIN)/python $(UV) $(PINNED) --editable '.[dev]'
+	@$(BIN)/python $(UV) $(PINNED) $(NO_TRITON) --editable '.[dev]'
 	@# A second MPI, beside the first, so that the tests can run under both.
 	@$(BIN)/python $(UV) $(PINNED) --no-deps --prefix $(CURDIR)/$(VENV)/mpich mpich
 	@# Only the tests of our kernels get Triton, because torch behaves differently if it finds it.
@@ -99,10 +101,10 @@ test-release: setup
 	@exec $(BIN)/python tests/support/helpers/stages.py '$(RESULTS)' $(STAGES)
 
 wheels:
-	scripts/check-wheels python3.10 python3.11 python3.12 python3.13
+	scripts/check-wheels python3.14 python3.15
 
 $(ALL): $(DOCS)
-	@$(BIN)/python $(UV) $(PINNED) --editable '.[dev-all]'
+	@$(BIN)/python $(UV) $(PINNED) $(NO_TRITON) --editable '.[dev-all]'
 	@# Install torchvision separately: with a CPU build of torch its import fails, which would break Lightning too.
 	@$(BIN)/python $(PIP) $(PINNED) --no-deps --upgrade --target $(VENV)/vision torchvision
 	@# The oldest DeepSpeed that we serve lies beside the newest.
@@ -191,7 +193,7 @@ $(OTHERS)/%/.ready: $(WANTED)/%.txt pyproject.toml $(OTHERS)/torch/.shared | $(R
 	@touch $@
 
 $(DOCS): $(READY)
-	@$(BIN)/python $(UV) $(PINNED) --editable '.[docs]'
+	@$(BIN)/python $(UV) $(PINNED) $(NO_TRITON) --editable '.[docs]'
 	@touch $(DOCS)
 
 # The pages link to each other as they lie in the repository, so the site keeps its folders.

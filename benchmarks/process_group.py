@@ -81,7 +81,7 @@ def ddp(groups: dict[str, Any], seconds: float) -> list[Row]:
             cases.append(Case(name, run, peer=name == "gloo", samples=16))
         elements = sum(parameter.numel() for parameter in models["gloo"])
         found += measure(f"DDP, {elements / 1e6:.0f} M parameters", cases, comm, seconds)
-        if not all(map(torch.equal, models["gloo"], models["arignote"])):
+        if not all(map(torch.equal, models["gloo"], models["arignote"], strict=False)):
             raise RuntimeError("the weights differ between the backends")
     return found
 

@@ -24,7 +24,7 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # A runner's disk may not hold two CUDA builds of torch in addition to these.
       - run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       # Only root can emulate hosts.

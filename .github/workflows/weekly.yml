@@ -46,12 +46,7 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
-          # The last version is the default. Some tests need the system's Python to have that version.
-          python-version: |
-            3.10
-            3.11
-            3.13
-            3.12
+          python-version-file: .python-version
       - uses: mamba-org/setup-micromamba@v2
       - run: sudo apt-get update && sudo apt-get install -y openssh-server iproute2 nftables rsync vde-wirefilter
       - if: matrix.stage == 'slurm'

@@ -45,7 +45,7 @@ class OtherHost:
             try:
                 self._connection = Client(path)
                 return
-            except (FileNotFoundError, ConnectionRefusedError):
+            except FileNotFoundError, ConnectionRefusedError:
                 if time.monotonic() > deadline:
                     raise
                 time.sleep(0.05)

@@ -93,7 +93,7 @@ def test_short_and_long_messages_keep_their_order_and_need_no_wait():
         for request in [comm.receive(one, 1 - comm.rank, 0) for one in got]:
             while not request.done():
                 time.sleep(0.001)
-        assert all(map(torch.equal, got, sent))
+        assert all(map(torch.equal, got, sent, strict=False))
         comm.synchronize("the end")
 
     on_workers(2, work)

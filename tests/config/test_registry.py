@@ -60,20 +60,3 @@ def test_the_page_on_extending_shows_the_example_of_a_rule():
     root = Path(__file__).parents[2]
     _, code = (root / "examples/pair_mean.py").read_text().split("annotations\n\n")
     assert code in (root / "docs/extending.md").read_text()
-
-
-def test_parsing_survives_other_parsers_that_a_garbage_collection_lets_run():
-    import ast
-    import gc
-
-    from arignote.config.plugins import parse_python
-
-    def parse_too(phase, info):
-        ast.parse("x")
-
-    gc.callbacks.append(parse_too)
-    try:
-        assert len(parse_python("x = [(1, f(2))]\n" * 5000).body) == 5000
-    finally:
-        gc.callbacks.remove(parse_too)
-    assert gc.isenabled()

@@ -94,7 +94,7 @@ def test_images_keep_their_labels(path):
     names = {value: f"photos/{'ab'[value // 10]}/{value}.png" for value in range(20)}
     write(Path(), {name: png(value) for value, name in names.items()})
     labels = [name.split("/")[1] for name in names.values()]
-    lines = map("{},{}\n".format, names.values(), labels)
+    lines = map("{},{}\n".format, names.values(), labels, strict=False)
     Path("names.csv").write_text("image,label\n" + "".join(lines))
     if path.endswith("parquet"):
         import datasets

@@ -52,7 +52,7 @@ def test_samples_are_those_of_the_first_release(augment, mix, inputs, targets):
     alone = data.train_batch(np.array([17]), seed=3, epoch=2)
     assert alone.inputs[0].equal(batch.inputs[17]) and alone.targets[0].equal(batch.targets[17])
     plain = open_data(RANDOM, "none").validation_batch(np.arange(5))
-    assert all(map(torch.equal, data.validation_batch(np.arange(5)), plain))
+    assert all(map(torch.equal, data.validation_batch(np.arange(5)), plain, strict=False))
 
 
 @pytest.mark.parametrize("mix", ["mixup:alpha=1", "cutmix"])

@@ -198,7 +198,7 @@ def run(script, hosts, dtype=torch.float64):
 
     (first, layers), *others = run_threads(thread_comms(len(hosts), hosts=hosts), work)
     for gradients, _ in others:
-        assert all(map(torch.equal, gradients, first))
+        assert all(map(torch.equal, gradients, first, strict=False))
     return first, layers
 
 
@@ -309,7 +309,7 @@ def test_factors_follow_the_operation(name, hosts, passes) -> None:
     alone = [step(Operations(), rank, nullcontext) for rank in range(len(hosts))]
     means = [sum(same) / len(hosts) for same in zip(*alone, strict=True)]
     torch.testing.assert_close(first, means, rtol=1e-12, atol=1e-14)
-    assert all(all(map(torch.equal, gradients, first)) for gradients, _ in others)
+    assert all(all(map(torch.equal, gradients, first, strict=False)) for gradients, _ in others)
     assert found == layers
 
 

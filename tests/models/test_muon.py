@@ -33,7 +33,7 @@ def test_it_equals_the_two_optimizers_of_torch() -> None:
             module(torch.arange(7)).square().sum().backward()
         for optimizer in optimizers:
             optimizer.step()
-    assert all(map(torch.equal, ours.parameters(), theirs.parameters()))
+    assert all(map(torch.equal, ours.parameters(), theirs.parameters(), strict=False))
 
 
 def test_a_model_without_a_hidden_matrix_is_refused() -> None:

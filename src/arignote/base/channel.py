@@ -10,9 +10,9 @@ import selectors
 import socket
 import struct
 from collections.abc import Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
-Message: TypeAlias = dict[str, Any]
+type Message = dict[str, Any]
 
 MAX_BYTES = 2**16
 _MAX_FILES = 4

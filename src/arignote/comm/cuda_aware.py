@@ -18,7 +18,7 @@ def cuda_aware() -> bool:
     for library in _loaded_libraries():
         try:
             return bool(ctypes.CDLL(library).MPIX_Query_cuda_support())
-        except (AttributeError, OSError):
+        except AttributeError, OSError:
             continue
     return any(os.environ.get(name) == "1" for name in _SWITCHES)
 

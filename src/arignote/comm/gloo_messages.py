@@ -22,7 +22,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -31,7 +31,7 @@ import torch
 from arignote.base.internals import unprofiled
 from arignote.comm.jobs import JobThread
 
-Bytes: TypeAlias = npt.NDArray[np.uint8]
+type Bytes = npt.NDArray[np.uint8]
 
 SHORT_BYTES = 1 << 16
 """The maximum payload of one Gloo message (an envelope), equal to Open MPI's TCP eager limit."""

@@ -289,7 +289,7 @@ def _start_relay(port: int) -> tuple[_OwnRelay, socket.socket] | None:
             inner = _listen(_LOOPBACK, 0)
             relay = _OwnRelay(port, inner.getsockname()[1])
             child.give(str(relay.store_port), listeners)
-    except (OSError, dist.DistNetworkError):
+    except OSError, dist.DistNetworkError:
         if mode() == AUTO:
             return None
         raise

@@ -19,7 +19,6 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import torch
 
@@ -299,8 +298,8 @@ class _Progress:
             time.sleep(_LEAST_NAP_SECONDS)
 
 
-Reply: TypeAlias = tuple[Sequence[float], torch.Tensor | None]
-Handler: TypeAlias = Callable[[int, Sequence[float], torch.Tensor | None], Reply]
+type Reply = tuple[Sequence[float], torch.Tensor | None]
+type Handler = Callable[[int, Sequence[float], torch.Tensor | None], Reply]
 """Takes a request's source, numbers and payload, and returns the reply's numbers (at most NUMBERS -
 1) and payload. The handler may modify the payload and return it."""
 

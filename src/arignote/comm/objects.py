@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import pickle
-from typing import TypeVar
 
 import numpy as np
 import torch
 
 from arignote.comm.base import Communicator
 
-T = TypeVar("T")
 
-
-def allgather_over(comm: Communicator, item: T, what: str) -> list[T]:
+def allgather_over[T](comm: Communicator, item: T, what: str) -> list[T]:
     """All-gather a picklable `item` into a list in rank order. All ranks must call this."""
     return [pickle.loads(part) for part in _allgather_bytes(comm, pickle.dumps(item), what)]
 
 
-def broadcast_over(comm: Communicator, item: T, source: int, what: str, call: str = "") -> T:
+def broadcast_over[T](comm: Communicator, item: T, source: int, what: str, call: str = "") -> T:
     """Broadcast a picklable `item` from rank `source`. All ranks must call this.
 
     See `Communicator.allreduce_scalars` for `what` and `call`.

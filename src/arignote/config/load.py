@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import sys
+import tomllib
 from collections.abc import Iterable, Mapping
 from functools import partial
 from pathlib import Path
@@ -18,11 +18,6 @@ from arignote.config.settings import Settings
 from arignote.config.spec import one_line
 from arignote.formats import settings as stored_settings
 from arignote.formats.checkpoint import count_classes
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
 
 Layer = dict[str, Any]
 """Settings from one source: section -> key -> value."""
@@ -158,7 +153,7 @@ def parse_toml(text: str) -> Layer:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError:
         raise
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError("a number has too many digits, or values are nested too deeply") from None
 
 

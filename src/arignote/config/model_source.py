@@ -65,7 +65,7 @@ def _defaults(class_name: str, classes: dict[str, ast.ClassDef], path: Path) -> 
 def _literal(value: ast.expr, class_name: str, path: Path) -> dict[str, Any]:
     try:
         read = ast.literal_eval(value)
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         read = None
     if not isinstance(read, dict) or not all(isinstance(key, str) for key in read):
         raise UserError(

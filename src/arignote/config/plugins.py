@@ -7,12 +7,10 @@ a class reads its file without running it; loading it imports that one module.
 from __future__ import annotations
 
 import ast
-import gc
 import importlib
 import importlib.util
 import re
 import sys
-import threading
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from importlib.machinery import PathFinder
@@ -22,25 +20,6 @@ from typing import Any
 from arignote.base.aliases import real_name
 from arignote.base.errors import UserError, unknown
 from arignote.base.files import read_text
-
-_PARSING = threading.Lock()
-
-
-def parse_python(text: str, filename: str = "<unknown>") -> ast.Module:
-    """Parse Python source into a syntax tree in a thread-safe way.
-
-    CPython 3.11 shares its recursion depth counter for syntax trees between threads. It raises a
-    SystemError if a garbage collection lets other code parse in the meantime, so we disable the
-    collector.
-    """
-    with _PARSING:
-        collects = gc.isenabled()
-        gc.disable()
-        try:
-            return ast.parse(text, filename=filename)
-        finally:
-            if collects:
-                gc.enable()
 
 
 @dataclass(frozen=True)
@@ -206,7 +185,7 @@ class ClassSource:
     def parse(self, kind: str) -> ast.Module:
         """Return the file's syntax tree."""
         try:
-            return parse_python(read_text(self.path), str(self.path))
+            return ast.parse(read_text(self.path), str(self.path))
         except OSError as error:
             raise UserError(f"cannot read the {kind} file {self.path}: {error.strerror}") from None
         except (SyntaxError, ValueError, RecursionError, MemoryError) as error:

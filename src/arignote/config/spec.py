@@ -10,7 +10,7 @@ and the options follow a second colon: `my_rule.py:PairMean:period=4`.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Annotated, Any, TypeVar, get_args
+from typing import Annotated, Any, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from pydantic_core import core_schema
@@ -33,9 +33,6 @@ class Options(BaseModel):
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True)
-
-
-AnyOptions = TypeVar("AnyOptions", bound=BaseModel)
 
 
 @dataclass(frozen=True)
@@ -113,7 +110,9 @@ def parse_spec(text: str) -> Spec:
     return Spec(name.strip(), tuple(arguments), options)
 
 
-def parse_options(model: type[AnyOptions], spec: Spec, what: str) -> AnyOptions:
+def parse_options[AnyOptions: BaseModel](
+    model: type[AnyOptions], spec: Spec, what: str
+) -> AnyOptions:
     """Convert the spec's string options to typed values, and return them as a `model` instance.
 
     Raises:
@@ -154,7 +153,7 @@ def _shown(got: Any) -> str:
         return ""
     try:
         return f"got {got!r}, "
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         # Python refuses to print numbers with thousands of digits.
         return ""
 

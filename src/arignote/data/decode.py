@@ -11,7 +11,6 @@ import zlib
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -22,13 +21,13 @@ from arignote.base.files import open_regular
 from arignote.data.pixels import DEEP_MODES, Pixels
 from arignote.data.stages import stage
 
-Images: TypeAlias = npt.NDArray[np.uint8]
+type Images = npt.NDArray[np.uint8]
 """A batch of images of shape (N, H, W, C), or a single image of shape (H, W, C)."""
-Size: TypeAlias = tuple[int, int]
+type Size = tuple[int, int]
 """Height and width, in pixels."""
-Box: TypeAlias = tuple[float, float, float, float]
+type Box = tuple[float, float, float, float]
 """A crop box in pixels: left, top, right, bottom."""
-Part: TypeAlias = Callable[[int, int], Box]
+type Part = Callable[[int, int], Box]
 """A function that returns the crop box for an image of the given width and height."""
 
 PATIENCE_SECONDS = 20.0

@@ -18,18 +18,17 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
 from arignote.data.sharding import Indices
 
-Bits: TypeAlias = npt.NDArray[np.uint64]
+type Bits = npt.NDArray[np.uint64]
 """64 random bits for each sample, shape (N,): see `sample_bits`."""
 
 _Item = TypeVar("_Item")
-_State = TypeVar("_State", int, Bits)
 
 _GOLDEN = 0x9E3779B97F4A7C15
 _ALL_BITS = 2**64 - 1
@@ -77,12 +76,12 @@ def _key(purpose: str) -> int:
     return int.from_bytes(hashlib.sha256(purpose.encode()).digest()[:8], "little")
 
 
-def _finalize(state: _State) -> _State:
+def _finalize[State: (int, Bits)](state: State) -> State:
     """Apply the SplitMix64 bit-mixing function to an integer or an array of integers."""
     mixed: Any = state
     mixed = (mixed ^ (mixed >> 30)) * 0xBF58476D1CE4E5B9 & _ALL_BITS
     mixed = (mixed ^ (mixed >> 27)) * 0x94D049BB133111EB & _ALL_BITS
-    result: _State = mixed ^ (mixed >> 31)
+    result: State = mixed ^ (mixed >> 31)
     return result
 
 

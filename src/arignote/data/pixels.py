@@ -48,7 +48,7 @@ class Pixels:
             image.load()  # Pillow rotates TIFF images on load, and then removes the tag.
         try:
             found = image.getexif().get(_ORIENTATION)
-        except (SyntaxError, ValueError, UserWarning, struct.error):
+        except SyntaxError, ValueError, UserWarning, struct.error:
             return 1  # Viewers ignore a damaged tag too.
         return int(found) if found in _TURNS else 1
 

@@ -274,7 +274,7 @@ def _read_record(folder: Path) -> dict[str, Any]:
     path = folder / _PROGRESS
     try:
         record = dict(json.loads(read_bytes(path, most_bytes=2**28)))
-    except (OSError, ValueError, TypeError, RecursionError):
+    except OSError, ValueError, TypeError, RecursionError:
         raise DataError(
             f"cannot read {path}. Copy the file again, or prepare the dataset in a new directory."
         ) from None

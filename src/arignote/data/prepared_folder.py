@@ -35,7 +35,7 @@ def read_mark(folder: Path, name: str) -> dict[str, Any] | None:
     """
     try:
         found = json.loads(read_bytes(folder / name, most_bytes=2**28))
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return None
     return found if isinstance(found, dict) and _MARKS[name] in found else None
 
@@ -95,7 +95,7 @@ def read_checksums(folder: Path) -> dict[str, str]:
             f"{folder} has no checksums. If it was created by `arignote prepare`, run the same "
             "command again to add them."
         ) from None
-    except (OSError, LookupError, TypeError, ValueError):
+    except OSError, LookupError, TypeError, ValueError:
         raise DataError(
             f"the checksums in {folder} are corrupted. Copy them again, or rebuild the dataset "
             "with `arignote prepare --force`."

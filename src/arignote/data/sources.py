@@ -6,7 +6,7 @@ import hashlib
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path, PurePosixPath
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 
@@ -31,8 +31,6 @@ _TRAIN, _VALIDATION = "ILSVRC2012_img_train.tar", "ILSVRC2012_img_val.tar"
 _NO_OTHER = ("", "train")
 _LABELS = "val_labels.txt"
 _OR_NAMES = "If the images are named CLASS_*.jpg, add --class-from-name instead."
-
-_File = TypeVar("_File", str, Member)
 
 
 def open_source(
@@ -103,10 +101,10 @@ def _images_in(archive: str | Member, reader: int, suffixes: tuple[str, ...] = (
     ]
 
 
-def _labeled(
+def _labeled[File: (str, Member)](
     path: Path,
-    samples: Mapping[Split, Sequence[tuple[_File, str]]],
-    kind: Callable[[Sequence[_File]], ImageFiles],
+    samples: Mapping[Split, Sequence[tuple[File, str]]],
+    kind: Callable[[Sequence[File]], ImageFiles],
     classes: Sequence[str] = (),
 ) -> EncodedSplits:
     """Build labeled splits from (file, class name) pairs, assigning an index to each class."""
@@ -184,11 +182,11 @@ def _imagenet(folder: Path, reader: int) -> EncodedSplits:
     return _labeled(folder, {"train": train, "validation": validation}, TarImages)
 
 
-def _by_names(
+def _by_names[File: (str, Member)](
     path: Path,
-    files: Mapping[str, _File],
+    files: Mapping[str, File],
     val_share: float,
-    kind: Callable[[Sequence[_File]], ImageFiles],
+    kind: Callable[[Sequence[File]], ImageFiles],
 ) -> EncodedSplits:
     """Label images named `CLASS_*` by their prefix, and assign splits by hashing the file name.
 
@@ -199,7 +197,7 @@ def _by_names(
             f"{path} contains no images (.jpg, .png or similar). Pass a directory or a tar archive "
             "of images."
         )
-    samples: dict[Split, list[tuple[_File, str]]] = {"train": [], "validation": []}
+    samples: dict[Split, list[tuple[File, str]]] = {"train": [], "validation": []}
     for whole_name, file in files.items():
         name = PurePosixPath(whole_name).name
         label, underscore, _ = name.partition("_")

@@ -255,7 +255,7 @@ def _added_tensors(collate: Any, items: list[Any]) -> int | None:
     try:
         ours, theirs = _collated(items), collate(items)
         own, other = (dict(b if isinstance(b, Mapping) else enumerate(b)) for b in (ours, theirs))
-    except (TypeError, ValueError, RuntimeError, AttributeError, KeyError):
+    except TypeError, ValueError, RuntimeError, AttributeError, KeyError:
         return None
     pairs = [(ours, theirs), *((own[key], other[key]) for key in own.keys() & other.keys())]
     is_kept = all(_are_among(*pair) for pair in pairs)

@@ -95,7 +95,7 @@ def _read_label(member: Member, *, is_json: bool) -> int:
     content = member.read()
     try:
         label = json.loads(content)["label"] if is_json else int(content.decode("utf-8-sig"))
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         label = None
     if type(label) is not int or not 0 <= label < 2**31:
         where = ' under the key "label"' if is_json else ""

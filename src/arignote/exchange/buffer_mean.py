@@ -11,7 +11,6 @@ so far, and only exchange the buffers that are known to differ.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TypeAlias
 
 import xxhash
 
@@ -21,7 +20,7 @@ from arignote.base.log import logger
 from arignote.comm.base import Communicator
 from arignote.replica.constants import local_checksum
 
-Buffers: TypeAlias = "Mapping[str, torch.Tensor]"
+type Buffers = "Mapping[str, torch.Tensor]"
 _SMALL = 1 << 16
 _MIXER = 0x61C8864680B583EB
 """An odd multiplier for hashing, so that every input bit affects the upper bits of the product."""

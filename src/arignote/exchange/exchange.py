@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from arignote.base import accelerator
 from arignote.base.accelerator import SideStream
@@ -23,7 +23,7 @@ from arignote.exchange.routes.asa import ASA
 from arignote.exchange.routes.ring import RingOrASA
 from arignote.exchange.tree import TreeSum
 
-Shapes: TypeAlias = "Sequence[Sequence[torch.Size]]"
+type Shapes = "Sequence[Sequence[torch.Size]]"
 CHUNK = 1 << 20
 """The number of elements copied to or from a device at a time."""
 _WARM_UP_ELEMENTS = 4096

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -13,7 +13,7 @@ from arignote.comm.base import Communicator
 from arignote.comm.messages import Mailbox, PeerMessage
 from arignote.exchange.base import Codec, host_zeros
 
-Array: TypeAlias = npt.NDArray[Any]
+type Array = npt.NDArray[Any]
 
 _NO_STATE = host_zeros(0, 0)
 _MOST_ARRIVING = _MOST_SENDING = 2

@@ -12,12 +12,10 @@ import json
 import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from arignote.base.files import open_regular
 from arignote.formats.settings import version_of
-
-T = TypeVar("T")
 
 _SAME_ON_ALL = ("old", "velocity", "momentum", "centre")
 """The state keys of diloco, slowmo and easgd-sync whose vectors are identical on all workers, in
@@ -98,7 +96,7 @@ def _rule_of_format_1(old: dict[str, Any], rule: str) -> dict[str, Any]:
     return state
 
 
-def renamed(weights: Mapping[str, T], names: Collection[str]) -> dict[str, T]:
+def renamed[T](weights: Mapping[str, T], names: Collection[str]) -> dict[str, T]:
     """Rename legacy GPT keys in a state dict to match the model's current parameter `names`.
 
     The layers of gpt-nano and gpt-small had different names in format 1. A key is renamed only if
@@ -125,6 +123,6 @@ def count_classes(run_folder: Path) -> int:
                 structure = json.loads(json.loads(file.read(length))["__metadata__"]["structure"])
             card = dict(dict(structure["dict"])["data"]["dict"])
             return len(card["classes"]["tuple"])
-        except (OSError, ValueError, KeyError, TypeError, RecursionError):
+        except OSError, ValueError, KeyError, TypeError, RecursionError:
             continue
     return 0

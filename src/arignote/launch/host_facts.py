@@ -117,7 +117,7 @@ def collect_facts(*, with_torch: bool = False, others: Sequence[str] = ()) -> Ho
 def _user() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         # A container's user may have no name.
         return str(os.getuid())
 

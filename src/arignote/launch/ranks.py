@@ -16,7 +16,7 @@ _LOCAL_RANK = ("OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "SLURM_LOCALID")
 _LOCAL_SIZE = ("OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS")
 
 
-def first(names: "tuple[str, ...]", environment: "dict[str, str]") -> "str | None":
+def first(names: tuple[str, ...], environment: dict[str, str]) -> str | None:
     """Return the value of the first environment variable in `names` that is set."""
     return next((environment[name] for name in names if name in environment), None)
 
@@ -35,9 +35,7 @@ def tasks_here(text: str, node: int) -> str:
     raise ValueError(f"the Slurm task list {text} has too few nodes")
 
 
-def variables(
-    address: str, port: str, workers: str, environment: "dict[str, str]"
-) -> "dict[str, str]":
+def variables(address: str, port: str, workers: str, environment: dict[str, str]) -> dict[str, str]:
     """Return this worker's `env://` variables, keeping a user-set MASTER_ADDR and MASTER_PORT."""
     local = first(_LOCAL_SIZE, environment)
     if local is None and "SLURM_STEP_TASKS_PER_NODE" in environment:

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
@@ -63,14 +63,11 @@ class Answer(BaseModel):
     message: str
 
 
-M = TypeVar("M", bound=BaseModel)
-
-
-def _read(path: Path, kind: type[M]) -> M | None:
+def _read[M: BaseModel](path: Path, kind: type[M]) -> M | None:
     """Parse a JSON file as `kind`, or return None if the file is missing or invalid."""
     try:
         return kind.model_validate_json(read_bytes(path))
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         return None
 
 
@@ -238,7 +235,7 @@ class Resizer:
             return None
         try:
             wanted = self._merged(self._display.begun)
-        except (UserError, OSError):
+        except UserError, OSError:
             return None  # The request is rejected once the restarted workers are training.
         now = self.settings.launch
         if wanted.launch.workers > now.workers or self._request.launch.keys() != {"workers"}:
@@ -291,7 +288,7 @@ class Resizer:
             with open_regular(path) as file:
                 owner = os.fstat(file.fileno()).st_uid
                 self._request = Request.model_validate_json(file.read(_MOST_BYTES))
-        except (OSError, ValidationError):
+        except OSError, ValidationError:
             path.unlink(missing_ok=True)
             return False
         if not _may_resize(owner, self._run_folder):

@@ -25,7 +25,7 @@ from contextlib import ExitStack, suppress
 from io import BytesIO
 from pathlib import Path
 from types import CodeType
-from typing import IO, Any, TypeVar, cast
+from typing import IO, Any, cast
 
 import cloudpickle
 
@@ -36,8 +36,6 @@ from arignote.launch.command import prepare
 from arignote.launch.script import run_script, with_ranks
 from arignote.launch.spawned import CALL, ERROR, RESULT, STREAMS, StateOfOneProcess, one_line, work
 from arignote.launch_common.placement import place
-
-T = TypeVar("T")
 
 _LAUNCHER_ERROR = "launcher-error"
 """The name of the file in which the launcher process pickles its error."""
@@ -50,7 +48,7 @@ _SCHEDULERS = ("SLURM_", "LSB_", "PBS_", "PMI_", "PMIX_")
 """With these variables, workers could start on other hosts, which cannot see the temp directory."""
 
 
-def spawn(function: Callable[..., T], *args: Any, workers: int = 2) -> list[T]:
+def spawn[T](function: Callable[..., T], *args: Any, workers: int = 2) -> list[T]:
     """Call `function(*args)` on fresh workers on this machine, and return their results.
 
     The function may be defined in a notebook cell. Like a script under `arignote run`, it can use

@@ -70,7 +70,7 @@ def _take(lock: TextIO, path: Path) -> bool:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         # A lock on a file that its last holder has removed would keep nobody out.
         return os.path.samestat(os.fstat(lock.fileno()), path.stat())
-    except (BlockingIOError, FileNotFoundError):
+    except BlockingIOError, FileNotFoundError:
         return False
     except OSError:
         # Some shared file systems have no locks.

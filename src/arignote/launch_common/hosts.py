@@ -308,7 +308,7 @@ def is_here(host: str) -> bool:
             # address can, but there is no route from it. Connecting a UDP socket sends nothing.
             probe.bind((address, 0))
             probe.connect(probe.getsockname())
-    except (OSError, UnicodeError):  # UnicodeError: it is too long for a name
+    except OSError, UnicodeError:  # UnicodeError: it is too long for a name
         return False
     return True
 

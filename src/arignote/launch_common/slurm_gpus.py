@@ -37,7 +37,7 @@ def _ask_slurm(job: str) -> dict[str, int]:
         done = subprocess.run(
             command, capture_output=True, text=True, errors="replace", timeout=_SECONDS, check=False
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return {}
     return parse_job(done.stdout, job)
 

@@ -145,6 +145,6 @@ def _parse(line: bytes) -> dict[str, Any] | None:
     """Parse one line of the event log. Return None if it is invalid, for example truncated."""
     try:
         parsed = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return parsed if isinstance(parsed, dict) and isinstance(parsed.get("event"), str) else None

@@ -152,4 +152,6 @@ def markdown_table(rows: Sequence[Sequence[str]]) -> str:
     """Format `rows` as a Markdown table with aligned columns. The first row is the header."""
     widths = [max(1, *map(len, column)) for column in zip(*rows, strict=True)]
     lines = [rows[0], ["-" * width for width in widths], *rows[1:]]
-    return "\n".join(f"| {' | '.join(map(str.ljust, line, widths))} |" for line in lines)
+    return "\n".join(
+        f"| {' | '.join(map(str.ljust, line, widths, strict=False))} |" for line in lines
+    )

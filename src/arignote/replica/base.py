@@ -7,7 +7,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import torch
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from arignote.comm.base import Communicator
     from arignote.comm.shared_memory import CommonVector
 
-Allocate: TypeAlias = Callable[[int, torch.dtype, torch.device], torch.Tensor]
+type Allocate = Callable[[int, torch.dtype, torch.device], torch.Tensor]
 """Returns a zeroed vector for (elements, dtype, device), as a route's `allocate` does."""
 _NO_GROUPS = Groups((), ())
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -41,7 +41,7 @@ class Part(NamedTuple):
         return vectors[self.vector][self.start : self.stop]
 
 
-Values: TypeAlias = "dict[Part, torch.Tensor]"
+type Values = "dict[Part, torch.Tensor]"
 
 
 class Replacements(dict[Part, "torch.Tensor"]):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import builtins
 import os
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -19,8 +19,6 @@ from arignote.comm.location import found_devices, pick_device
 from arignote.comm.objects import allgather_over, broadcast_over
 from arignote.session import children, no_exchange_warning
 from arignote.session.process import at_line, identity, process
-
-T = TypeVar("T")
 
 
 def rank() -> int:
@@ -137,7 +135,7 @@ def allreduce(value: Any, op: str = "mean") -> Any:
     return float(result)
 
 
-def allgather_object(item: T) -> list[T]:
+def allgather_object[T](item: T) -> list[T]:
     """Gather every worker's `item` (any picklable object); return a list in order of ranks.
 
     Raises:
@@ -148,7 +146,7 @@ def allgather_object(item: T) -> list[T]:
     return allgather_over(process().groups.workers, item, what)
 
 
-def broadcast_object(item: T, source: int = 0) -> T:
+def broadcast_object[T](item: T, source: int = 0) -> T:
     """Return the `item` (any picklable object) of worker `source` on every worker.
 
     Raises:

@@ -349,7 +349,7 @@ def _scalar(value: Any, name: str) -> Any:
         return value.detach().float()
     try:
         return float(value)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         what = f"shape {tuple(value.shape)}" if hasattr(value, "shape") else repr(value)
         raise UserError(f"{name}: expected a single number, but got {what}") from None
 

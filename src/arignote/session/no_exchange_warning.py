@@ -166,7 +166,7 @@ def _may_have_used_torch() -> bool:
         # Creating a forwarded group takes one barrier.
         ours = int(of_process.rank is not None)
         return bool(dist.get_pg_count() > 1 or internals.collectives_so_far(group) > ours)
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return True
 
 

@@ -191,7 +191,7 @@ class ReplacedWeights:
         if self._unaveraged is None:
             return False
         is_alike = torch.equal(self._probe.read().get(), self._unaveraged.get())
-        return is_alike and all(map(torch.equal, self._sums(), self._unaveraged_sums))
+        return is_alike and all(map(torch.equal, self._sums(), self._unaveraged_sums, strict=False))
 
     def _sums(self) -> list[torch.Tensor]:
         return [real(one.detach()).sum(dtype=torch.float32) for one in self._tensors.values()]
@@ -233,7 +233,7 @@ class ReplacedWeights:
             return parts
         olds = self._rows_after.float().split_with_sizes(self._rows.lengths)
         news = now.float().split_with_sizes(self._rows.lengths)
-        are_set = map(edits.are_rows_set, olds, news)
+        are_set = map(edits.are_rows_set, olds, news, strict=False)
         return sorted({*parts, *compress(self._row_parts, are_set)})
 
     def _take_change(self) -> list[Part]:

@@ -197,7 +197,7 @@ def _interpreter(word: str) -> list[str]:
 def _is_valid_python(path: str) -> bool:
     try:
         ast.parse(Path(path).read_bytes())
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return False
     return True
 

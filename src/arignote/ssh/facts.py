@@ -67,7 +67,7 @@ def _count_gpus() -> int:
     command = [sys.executable, "-c", _ASK_TORCH]
     try:
         return int(subprocess.check_output(command, timeout=_TORCH_SECONDS).split()[-1])
-    except (subprocess.SubprocessError, ValueError, IndexError):
+    except subprocess.SubprocessError, ValueError, IndexError:
         raise OSError(
             "torch could not count the GPUs. Specify the number of GPUs in --hosts, for example "
             "HOST:4 for four GPUs."

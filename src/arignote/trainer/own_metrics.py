@@ -60,7 +60,7 @@ class Piece:
         copies = [None if t is None else t.detach().to("cpu", copy=True) for t in tensors]
         try:
             skeleton = pickle.dumps(tree_unflatten(list(range(len(leaves))), structure))
-        except (pickle.PicklingError, AttributeError):
+        except pickle.PicklingError, AttributeError:
             raise NotWholeError(
                 "the outputs cannot be pickled to send them to other workers"
             ) from None
@@ -175,7 +175,9 @@ class Leftovers:
         yield
         for (number, name), (objects, changes) in self._contents().items():
             were, had = before.get((number, name), ([], []))
-            is_same = len(were) == len(objects) and all(map(operator.is_, were, objects))
+            is_same = len(were) == len(objects) and all(
+                map(operator.is_, were, objects, strict=False)
+            )
             if not ((is_same and had == changes) or name in OURS or name.startswith("__")):
                 self._found[number, name] = self._spaces[number]
 
@@ -214,7 +216,7 @@ def number(model: Model, name: str, value: Any) -> float:
     """
     try:
         return float(value)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         shape = getattr(value, "shape", None)
         got = type(value).__name__ if shape is None else f"shape {tuple(shape)}"
         raise UserError(

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
-from arignote.config.plugins import ClassSource, parse_python
+from arignote.config.plugins import ClassSource
 
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 _IS_MAIN = ast.dump(ast.parse("__name__ == '__main__'", mode="eval").body)
@@ -34,7 +34,7 @@ def compare_code(source: ClassSource, comm: Communicator) -> list[str]:
     for name, path in _files(source):
         # A file that has been edited or removed since its import cannot be compared.
         with suppress(OSError, SyntaxError, ValueError):
-            tree = parse_python(decode_source(path.read_bytes()))
+            tree = ast.parse(decode_source(path.read_bytes()))
             is_code = path == source.path or any(
                 isinstance(node, _DEFINITIONS) for node in ast.walk(tree)
             )

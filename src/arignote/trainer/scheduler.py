@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeAlias
 
 from arignote.comm.base import Communicator
 from arignote.comm.counter import open_counter
@@ -27,7 +26,7 @@ from arignote.engine.logical import LogicalWorkers
 from arignote.recorder.phases import Recorder
 from arignote.rules.base import Rule
 
-TrainPart: TypeAlias = Callable[[int, int], bool]
+type TrainPart = Callable[[int, int], bool]
 """(step, part) -> whether a worker was asked to stop; steps are counted from 0."""
 
 _MEASURE_EVERY = 10

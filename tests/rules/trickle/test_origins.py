@@ -69,7 +69,12 @@ def test_the_origin_is_what_weight_decay_alone_makes(kind, options, monkeypatch)
         wanted = [(1 - w) * x for w, x in zip(found.decay_rates, tensors, strict=True)]
         optimizer.step()
         values = list(
-            map(evaluated, tensors, *found.after_step(replica, tensors, Layouts(tensors)))
+            map(
+                evaluated,
+                tensors,
+                *found.after_step(replica, tensors, Layouts(tensors)),
+                strict=False,
+            )
         )
         torch.testing.assert_close(values, wanted)
     assert bool(found._copies) == (kind is RMSprop)

@@ -37,4 +37,4 @@ def same_results(one, other, values, seed):
         memory = values.new_ones(len(values) + 1)
         code.decode(messages, memory[:-1])
         results.append((messages, bits_of(memory)))
-    return all(map(torch.equal, *results))
+    return all(map(torch.equal, *results, strict=False))

@@ -18,7 +18,6 @@ OF_LAUNCHER = (
     "pydantic",
     "xxhash",
     "nvidia-ml-py",
-    "tomli",
     "tomli-w",
 )
 

@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -31,7 +31,6 @@ from arignote.base.errors import LostWorkerError
 from arignote.comm.base import Communicator, LinkRate, Peer, Request, ScalarsRequest
 from script import Script, Text
 
-T = TypeVar("T")
 _MOST_LATE_SECONDS = 20.0
 """The longest extension of a timeout, since a polling thread may never appear idle."""
 
@@ -331,7 +330,7 @@ def thread_comms(
     return [ThreadCommunicator(rank, hub, timeout_seconds, hosts) for rank in range(size)]
 
 
-def run_threads(
+def run_threads[T](
     comms: Sequence[Communicator], work: Callable[[Communicator], T], *, in_turns: bool = False
 ) -> list[T]:
     """Run `work(comm)` in one thread per communicator, and return the results in rank order.
@@ -363,7 +362,7 @@ def run_threads(
         return [future.result() for future in futures]
 
 
-def _ending_endless_waits(work: Callable[[Communicator], T], comm: Communicator) -> T:
+def _ending_endless_waits[T](work: Callable[[Communicator], T], comm: Communicator) -> T:
     """Run `work(comm)`. If it fails, abort the waiting workers, as a launcher would."""
     try:
         return work(comm)

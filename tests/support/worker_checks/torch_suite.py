@@ -95,7 +95,7 @@ def run(backend: str, name: str) -> str:
         case._barrier()
         with contextlib.redirect_stdout(io.StringIO()), warnings.catch_warnings():
             getattr(case, name)()
-    except (unittest.SkipTest, SystemExit):
+    except unittest.SkipTest, SystemExit:
         return "skipped"
     except Exception:
         (case.folder / "failed").touch()

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from functools import partial, wraps
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch.autograd import profiler
@@ -19,8 +19,6 @@ from torch.autograd import profiler
 from arignote.base.internals.assumptions import assumption, small_parameter
 from arignote.base.internals.patches import Patch
 from arignote.base.internals.tensors import ALL_GATHER_METHOD, REDUCE_SCATTER_METHOD, changes_of
-
-Class = TypeVar("Class", bound=type)
 
 _core: Any = torch._C
 _dist: Any = torch.distributed
@@ -54,7 +52,7 @@ _PRIVATE_METHODS = {
 """Maps the method names of Arignote's process groups to the private names that torch calls."""
 
 
-def with_private_names(group: Class) -> Class:
+def with_private_names[Class: type](group: Class) -> Class:
     """Add aliases to a process group class for the private method names that torch calls."""
     for ours, private in _PRIVATE_METHODS.items():
         if ours in vars(group):

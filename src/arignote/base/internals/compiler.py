@@ -5,19 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from types import FunctionType
-from typing import Any, TypeVar
+from typing import Any
 
 from arignote.base.internals.assumptions import assumption, holds, small_parameter, works
 from arignote.base.lazy import LazyModule, torch
-
-T = TypeVar("T")
 
 COMPILER_MODULE = "torch._dynamo"
 INDUCTOR_MODULE = "torch._inductor"
 _dispatch = LazyModule("torch.utils._python_dispatch")
 
 
-def not_compiled(target: T) -> T:
+def not_compiled[T](target: T) -> T:
     """Make `torch.compile` skip a function or a class's methods, and everything that they call.
 
     Torch's C++ code calls them while a compiled model runs. Unlike `torch.compiler.disable`, this

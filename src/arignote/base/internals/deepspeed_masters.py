@@ -120,7 +120,9 @@ def copy_to_model(zero: Any) -> None:
     masters = zero.single_partition_of_fp32_groups
     # A direct copy of offloaded weights would allocate a 16-bit temporary in pageable memory.
     if buffers := getattr(zero, "param_buffer_of_bit16_for_cpu_offload_groups", None):
-        zero.single_partition_of_fp32_groups = list(map(torch.Tensor.copy_, buffers, masters))
+        zero.single_partition_of_fp32_groups = list(
+            map(torch.Tensor.copy_, buffers, masters, strict=False)
+        )
     try:
         zero.update_lp_params()
     finally:

@@ -153,7 +153,7 @@ def _the_higher_address_dials() -> bool:
     def join(*arguments: Any) -> None:
         try:
             groups.append(_dist.ProcessGroupGloo(*arguments))
-        except (RuntimeError, TypeError):
+        except RuntimeError, TypeError:
             return
 
     # The addresses are deliberately in the opposite order of the ranks.

@@ -6,12 +6,10 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from itertools import chain, compress, repeat
 from operator import is_not
-from typing import Any, TypeVar
+from typing import Any
 
 from arignote.base.internals.assumptions import assumption, small_parameter
 from arignote.base.lazy import LazyModule, torch
-
-T = TypeVar("T")
 
 PERSISTENT_ITERATOR = "_iterator"
 """The attribute in which a DataLoader keeps its iterator with `persistent_workers`."""
@@ -28,7 +26,7 @@ def changes_of(tensor: torch.Tensor) -> int:
     return 0 if tensor.is_inference() else int(tensor._version)
 
 
-def tensor_without_memory(kind: type[T], shape: Any, dtype: torch.dtype) -> T:
+def tensor_without_memory[T](kind: type[T], shape: Any, dtype: torch.dtype) -> T:
     """Create a tensor without storage, of a subclass that implements `__torch_dispatch__`."""
     make: Any = torch.Tensor._make_wrapper_subclass
     made: T = make(kind, shape, dtype=dtype, device="cpu")

@@ -224,7 +224,7 @@ def serve(
                 in_thread(run, listener.accept()[0])
             except TimeoutError:
                 continue
-            except (OSError, RuntimeError):
+            except OSError, RuntimeError:
                 # The process has run out of file descriptors or threads.
                 time.sleep(_LOOK_SECONDS)
 

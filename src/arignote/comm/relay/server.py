@@ -38,7 +38,7 @@ class Relay:
         while listener.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
             try:
                 in_thread(self._admit, listener.accept()[0])
-            except (OSError, RuntimeError):
+            except OSError, RuntimeError:
                 # The process has run out of file descriptors or threads.
                 time.sleep(_RETRY_SECONDS)
 
@@ -54,7 +54,7 @@ class Relay:
             else:
                 with client:
                     client.sendall(greeting.ANSWER)
-        except (OSError, ValueError, KeyError, RuntimeError):
+        except OSError, ValueError, KeyError, RuntimeError:
             client.close()
 
     def _identify(self, client: socket.socket) -> greeting.Greeting | socket.socket:

@@ -22,7 +22,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import NoReturn, TypeAlias
+from typing import NoReturn
 
 import numpy as np
 
@@ -45,7 +45,7 @@ _MAX_DEFAULT_LOADERS = 4
 _MAX_DEATHS = 3
 _CLOSE_SECONDS = 5.0
 
-_Key: TypeAlias = tuple[str, int, bytes]
+type _Key = tuple[str, int, bytes]
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -38,7 +38,7 @@ from arignote.data.base import ArrayDataset, Arrays, Dataset, data_of
 from arignote.data.stages import stage, take_seconds
 from arignote.data.worker_dataset import dataset_for_worker
 
-ArrayType: TypeAlias = Sequence[Any]
+type ArrayType = Sequence[Any]
 """The dtype and shape of an array, without the first axis: `["float32", [3, 224, 224]]`."""
 
 _CACHE_LINE = 64

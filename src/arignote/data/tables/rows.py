@@ -7,14 +7,14 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from itertools import compress, islice
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import numpy as np
 import numpy.typing as npt
 
 from arignote.data.images import ImageFiles
 
-Kind: TypeAlias = Literal["image", "text", "integer", "value", "other"]
+type Kind = Literal["image", "text", "integer", "value", "other"]
 """The type of a column's values. `text` is any string, and `value` is a float or a boolean."""
 
 

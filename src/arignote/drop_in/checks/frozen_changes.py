@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping
-from typing import Generic, TypeVar
 
 import torch
 from torch import Tensor
@@ -16,13 +15,12 @@ from torch import Tensor
 from arignote.base.accelerator import Reading
 from arignote.replica.probe import Values, can_sample, sample, values_of
 
-Key = TypeVar("Key", bound=Hashable)
 _TOWARD = 0.5
 """A moving average moves nearly all elements toward the trained weights, which gives a value near 1
 in `may_be_average`. Unrelated changes give a value near 0."""
 
 
-class FrozenChanges(Generic[Key]):
+class FrozenChanges[Key: Hashable]:
     """Remembers a sample of the frozen weights, to judge later how they have changed.
 
     The methods take the current frozen weights, because a script may replace a parameter. They

@@ -116,7 +116,7 @@ def _lines_that_only_load(file: str) -> set[int]:
     """Return the line numbers that read `device_mesh` only to pass it to `distribute_tensor`."""
     try:
         nodes = list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return set()
     handed = {
         argument

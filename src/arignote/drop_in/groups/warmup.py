@@ -62,7 +62,7 @@ def _backend(group: Any, device: torch.device) -> str:
     """Return the backend that `group` would start for tensors on `device`; empty if none."""
     try:
         pairs = [pair.split(":") for pair in dist.get_backend_config(group).split(",")]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # An old wrapper trains again after the script has destroyed its group.
         return ""
     backend: str = dict(pairs).get(device.type, "")

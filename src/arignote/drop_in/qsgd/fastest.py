@@ -58,4 +58,4 @@ def _agree(kernels: GradientCodec, reference: GradientCodec, device: torch.devic
         total = torch.zeros_like(values)
         code.decode(messages, total)
         results.append((messages, total))
-    return all(map(torch.equal, *results))
+    return all(map(torch.equal, *results, strict=False))

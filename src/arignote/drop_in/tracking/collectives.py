@@ -17,7 +17,7 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from traceback import walk_stack
 from types import FrameType
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from arignote.drop_in.checks.desync import Progress
     from arignote.drop_in.checks.sharded_optimizers import DividedUpdates
 
-T = TypeVar("T")
 _WRAPPERS = (
     "torch.",
     "arignote.",
@@ -198,7 +197,7 @@ def is_within_rule() -> bool:
     return getattr(_rule_scope, "is_inside", False)
 
 
-def watched(name: str, run: Callable[[], T]) -> T:
+def watched[T](name: str, run: Callable[[], T]) -> T:
     """Call `run()`, and report a stall if it waits too long for other workers."""
     return run() if stalls is None else stalls.run(name, run)
 

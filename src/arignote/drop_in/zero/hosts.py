@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 import torch.distributed as dist
@@ -16,7 +16,6 @@ from arignote.drop_in.tracking.workers import ranks_by_host
 from arignote.session.process import process
 from arignote.session.record import of_process
 
-T = TypeVar("T")
 _grids: dict[Any, Grid] = {}
 """Keyed by the default process group, because a script may destroy and recreate it."""
 trained_engines: WeakSet[Any] = WeakSet()
@@ -81,7 +80,7 @@ def is_of_host(group: Any) -> bool:
     return has_grid() and group is grid().host
 
 
-def run_collective(name: str, call: Callable[[], T]) -> T:
+def run_collective[T](name: str, call: Callable[[], T]) -> T:
     """Run the collective operation `call`, with a warning if some ranks do not join it."""
     if collectives.stalls is not None:
         collectives.stalls.begin(name)

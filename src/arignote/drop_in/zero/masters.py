@@ -120,7 +120,7 @@ class Masters(Replica):
         if self._views or not deepspeed_masters.model_holds_masters(self._zero):
             return False
         # In fp32, the master weights may share their memory with the model's parameters.
-        return all(map(torch.equal, self._sample(), self._last_sample))
+        return all(map(torch.equal, self._sample(), self._last_sample, strict=False))
 
     def _sample(self) -> list[Tensor]:
         flats = deepspeed_masters.flat_tensors(self._zero)

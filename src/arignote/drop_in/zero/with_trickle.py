@@ -225,14 +225,14 @@ def _watch_passes() -> None:
     deepspeed.replace("DeepSpeedEngine.backward", _backward)
 
 
-def _forward(original: Callable[..., T], engine: Any, /, *inputs: Any, **named: Any) -> T:
+def _forward[T](original: Callable[..., T], engine: Any, /, *inputs: Any, **named: Any) -> T:
     _before_pass(engine, is_forward=True)
     outputs = original(engine, *inputs, **named)
     _after_forward(engine, outputs)
     return outputs
 
 
-def _backward(original: Callable[..., T], engine: Any, /, *more: Any, **named: Any) -> T:
+def _backward[T](original: Callable[..., T], engine: Any, /, *more: Any, **named: Any) -> T:
     _before_pass(engine, is_forward=False)
     return original(engine, *more, **named)
 

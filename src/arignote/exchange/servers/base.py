@@ -16,7 +16,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import torch
 
@@ -25,9 +25,9 @@ from arignote.comm.shared_memory import SharedRows
 from arignote.exchange.base import cut
 from arignote.exchange.vector_messages import Array
 
-Push: TypeAlias = Callable[[slice], Array]
+type Push = Callable[[slice], Array]
 """A function that returns the values to send for a slice of the vector."""
-Pull: TypeAlias = Callable[[slice, Array], None]
+type Pull = Callable[[slice, Array], None]
 """A function that is called for consecutive slices of the vector, with an array of that length."""
 
 WHAT = "the parameter server"

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import zip_longest
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -207,7 +207,7 @@ class RemoteParameterServer(ParameterServer):
         return replies
 
 
-_Sizes: TypeAlias = Sequence[tuple[int, str]]
+type _Sizes = Sequence[tuple[int, str]]
 """The number of elements and the dtype of each vector."""
 
 

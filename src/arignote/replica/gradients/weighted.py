@@ -97,7 +97,7 @@ def weigh(loss: Any, count: Any) -> tuple[torch.Tensor, Term]:
         )
     try:
         number = float(count.detach() if isinstance(count, torch.Tensor) else count)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         # The check below reports this together with the other bad counts.
         number = math.nan
     if not 0 <= number < math.inf:

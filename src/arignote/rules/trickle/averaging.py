@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from arignote.rules.trickle.state import State
     from arignote.rules.trickle.transport import Transport
 
-Sum: TypeAlias = Callable[[Tensor], int]
+type Sum = Callable[[Tensor], int]
 """Sums a vector over the senders in place, identically on all workers; returns the bytes sent."""
 
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cached_property
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -35,9 +35,9 @@ _SCALE_BYTES = 4
 _ROUNDING_MARGIN = 0.49
 """The largest element of a block is scaled to L plus this, which still rounds to L."""
 
-_Values: TypeAlias = npt.NDArray[Any]
+type _Values = npt.NDArray[Any]
 """Weights or their changes, in float32 or float64."""
-_Integers: TypeAlias = npt.NDArray[Any]
+type _Integers = npt.NDArray[Any]
 
 
 class Rows(NamedTuple):

@@ -9,12 +9,12 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-_Doubles: TypeAlias = npt.NDArray[np.float64]
+type _Doubles = npt.NDArray[np.float64]
 
 # These bounds were not tuned. In a large model, samples add at most 1/8 at `one_in=127`.
 _LEAST_SAMPLES = 16

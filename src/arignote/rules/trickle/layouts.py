@@ -57,7 +57,9 @@ class Layouts:
         if name in self._fitting:
             known_places, known, addresses = self._fitting.pop(name)
             # Compare the objects too, because a new tensor can reuse the id of a freed tensor.
-            is_same = places == known_places and all(map(is_, present, map(_target, known)))
+            is_same = places == known_places and all(
+                map(is_, present, map(_target, known), strict=False)
+            )
             if is_same and list(map(_address_of, present)) == addresses:
                 self._fitting[name] = places, known, addresses
                 return column
@@ -66,7 +68,7 @@ class Layouts:
             one if one is None or (_kind_of(one) == kind and one.stride() == at) else _like(x, one)
             for one, x, kind, at in rows
         ]
-        if name and all(map(is_, fitted, column)):
+        if name and all(map(is_, fitted, column, strict=False)):
             known = list(map(weakref.ref, present))
             self._fitting[name] = places, known, list(map(_address_of, present))
         return fitted

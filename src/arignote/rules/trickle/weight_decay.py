@@ -26,7 +26,7 @@ _DECOUPLED = re.compile("AdamW|Adafactor|Muon|Lion|SOAP")
 
 def decay_rates(groups: Groups) -> npt.NDArray[np.float64]:
     """Return the fraction by which weight decay will shrink each tensor in the next step."""
-    rates = np.array([*map(rate_of, groups.owners, groups.groups), 0.0])
+    rates = np.array([*map(rate_of, groups.owners, groups.groups, strict=False), 0.0])
     # Optimizers leave a parameter without a gradient as it is.
     gradients = map(attrgetter("grad"), groups.parameters)
     has_none = np.fromiter(map(is_, gradients, repeat(None)), bool)

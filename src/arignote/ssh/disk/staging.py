@@ -145,7 +145,7 @@ class Staging:
         folder = self.new_path().parent
         try:
             return os.fdopen(os.open(folder, os.O_TMPFILE | os.O_RDWR, 0o600), "r+b")
-        except (OSError, AttributeError):
+        except OSError, AttributeError:
             return tempfile.TemporaryFile(dir=folder)
 
     def _named(self, file: IO[bytes], size: int) -> Path:

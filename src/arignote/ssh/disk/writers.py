@@ -93,7 +93,7 @@ def _writers_of(path: Path) -> Iterator[tuple[Path, int]]:
 def _is_inherited(descriptor: Path, of_workers: Collection[Path]) -> bool:
     try:
         parent = (descriptor.parents[1] / "stat").read_bytes().rpartition(b")")[2].split()[1]
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return True  # The process has exited.
     return Path(f"/proc/{int(parent)}/fd/{descriptor.name}") in of_workers
 

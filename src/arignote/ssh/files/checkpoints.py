@@ -40,7 +40,7 @@ def _step(folder: Path) -> int | None:
 def _has_state(folder: Path) -> bool:
     try:
         json.loads((folder / "trainer_state.json").read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True
 

@@ -62,7 +62,7 @@ class HostPaths:
             kept = [n for n in own if word[n.start : n.end] in host.spellings]
             return rewritten(word, [one for one in named if one not in kept], location)
 
-        return list(map(for_word, self._named.words, self._named.arguments))
+        return list(map(for_word, self._named.words, self._named.arguments, strict=False))
 
     def variables_for(self, name: str, variables: Mapping[str, str]) -> dict[str, str]:
         """Return the environment variables with local paths replaced by the host's copies."""

@@ -11,12 +11,9 @@ from enum import Enum, auto
 from functools import cache, partial
 from operator import attrgetter
 from types import FunctionType, SimpleNamespace
-from typing import Any, Generic, NamedTuple, TypeVar, cast, get_type_hints
+from typing import Any, NamedTuple, cast, get_type_hints
 
 from arignote.ssh.rpc.values import Decoder, decoder_for, unchanged
-
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., object])
 
 
 class Scheduling(Enum):
@@ -30,13 +27,13 @@ class Scheduling(Enum):
     """In the agent's main thread, in order of arrival. Errors are shown to the user."""
 
 
-def quick(method: F) -> F:
+def quick[F: Callable[..., object]](method: F) -> F:
     """Mark an RPC method as non-blocking, so that it runs in the connection's reader thread."""
     vars(method)["scheduling"] = Scheduling.QUICK
     return method
 
 
-def in_turn(method: F) -> F:
+def in_turn[F: Callable[..., object]](method: F) -> F:
     """Mark an RPC method to run in the receiver's main thread, in order of arrival."""
     vars(method)["scheduling"] = Scheduling.IN_TURN
     return method
@@ -83,7 +80,7 @@ def requests_of(interface: Any) -> dict[str, Request]:
     return {request.name: request for request in _requests(interface, interface.__name__)}
 
 
-def stub(interface: Callable[..., T], send: Send) -> T:
+def stub[T](interface: Callable[..., T], send: Send) -> T:
     """Return a client proxy for `interface` whose methods forward their calls to `send`."""
 
     def method(request: Request, /, *arguments: Any, **options: Any) -> Any:
@@ -99,7 +96,7 @@ def stub(interface: Callable[..., T], send: Send) -> T:
     return cast("T", top)
 
 
-class Server(Generic[T]):
+class Server[T]:
     """Dispatches RPC requests to `target`, exposing only the methods declared in `interface`."""
 
     def __init__(self, interface: Callable[..., T], target: T) -> None:

@@ -202,7 +202,7 @@ def _mkdir(paths: Paths, original: Function) -> Function:
         paths.claim(ours := paths.located(path), dir_fd)
         try:
             original(ours, mode, dir_fd=dir_fd)
-        except (FileNotFoundError, FileExistsError):
+        except FileNotFoundError, FileExistsError:
             if ours is not path and os.path.isdir(os.path.dirname(os.path.abspath(path))):
                 # The parent exists at the original path on this host, but not yet in the synced
                 # copy.

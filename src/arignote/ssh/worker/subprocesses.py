@@ -72,7 +72,7 @@ def _starting(original: Function, command_of: Callable[..., tuple[list[Any], Any
                 words, folder = command_of(*arguments, **options)
                 with paths().for_program():
                     wanted = set(_wanted([*map(os.fsdecode, words)], os.fsdecode(folder or ".")))
-            except (TypeError, ValueError, LookupError):
+            except TypeError, ValueError, LookupError:
                 wanted = {""}
             for path in [""] if "" in wanted else sorted(wanted):
                 paths().agent.disk.fetch(path, waits=False, need=Need.PROGRAM)

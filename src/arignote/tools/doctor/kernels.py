@@ -49,7 +49,7 @@ def _fault_of_qsgd(device: torch.device) -> str:
     for bits in (4, 8):
         found = _coded(_compiled_code(device, bits), values.to(device))
         wanted = _coded(QuantizingCodec(bits), values)
-        if not all(map(torch.equal, found, wanted)):
+        if not all(map(torch.equal, found, wanted, strict=False)):
             return f"at {bits} bits, the kernels give different results than the CPU implementation"
     return ""
 

@@ -130,7 +130,7 @@ def other_units_on_each_host():
         else:
             loss.backward()
             assert_close(model.gradients(), of_worker_0(model.gradients()), 0)
-            assert not any(map(torch.equal, first, model.gradients()))
+            assert not any(map(torch.equal, first, model.gradients(), strict=False))
 
 
 def no_overlap():

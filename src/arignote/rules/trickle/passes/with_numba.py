@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import Any, TypeAlias
+from typing import Any
 
 import numba
 import numpy as np
@@ -33,7 +33,7 @@ from arignote.rules.trickle.passes.base import (
 )
 from arignote.rules.trickle.passes.tables import Table
 
-_Values: TypeAlias = npt.NDArray[Any]
+type _Values = npt.NDArray[Any]
 """An array in the dtype of the weights."""
 _WINDOW_ELEMENTS = 1 << 20
 """The number of elements in one unit of work for a thread, which takes a few milliseconds."""
