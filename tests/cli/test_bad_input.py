@@ -206,7 +206,9 @@ def bare(tmp_path, monkeypatch):
     monkeypatch.setattr(
         Path,
         "glob",
-        lambda self, pattern: iter(()) if str(self) == "/dev" else glob(self, pattern),
+        lambda self, *given, **named: (
+            iter(()) if str(self) == "/dev" else glob(self, *given, **named)
+        ),
     )
     monkeypatch.setattr(Path, "exists", lambda self: str(self) != "/dev/kfd" and exists(self))
     started = []

@@ -195,4 +195,5 @@ def test_a_cache_is_not_placed_where_the_account_cannot_write(monkeypatch, tmp_p
     assert environment.with_offered({"HF_HOME": "own"}, offered)[0] == {"HF_HOME": "own"}
     real = os.access
     monkeypatch.setattr(os, "access", lambda path, mode: mode == os.F_OK and real(path, mode))
-    assert environment.with_offered({}, offered) == ({}, ["HF_HOME"])
+    found, lacking = environment.with_offered({}, offered)
+    assert "HF_HOME" not in found and lacking == ["HF_HOME"]

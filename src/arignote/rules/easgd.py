@@ -268,8 +268,8 @@ class EASGD(ParameterServerRule):
             if velocity is None:
                 return own[place]
             # The force acts on x, and the replica holds y = x + delta v.
-            ahead: Array = momentum * velocity[place].to(vector.dtype).numpy()
-            return own[place] - ahead
+            x: Array = own[place] - momentum * velocity[place].to(vector.dtype).numpy()
+            return x
 
         def pull(place: slice, difference: Array) -> None:
             squares[:] += pull_worker_(own[place], difference, alpha)

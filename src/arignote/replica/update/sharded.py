@@ -211,7 +211,7 @@ class ShardedOptimizer:
         This overwrites the gradient vectors, which are used as buffers.
         """
         # The dummy of each group shows which keys the state of its parameters has.
-        dummies = [
+        dummies: list[dict[str, Any]] = [
             self._own.state.get(pieces[0].tensor, {}) if pieces else {} for pieces in self._groups
         ]
         keys = {key for dummy in dummies for key in dummy if key not in _SCALARS}
