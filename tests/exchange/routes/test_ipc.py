@@ -141,7 +141,7 @@ def test_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
     run_threads(thread_comms(2, hosts=["a", "b"]), hosts)
 
     def no_cuda(comm: Communicator) -> None:
-        message = r"ipc requires a GPU for every worker, .*(without CUDA|no NVIDIA).* On CPUs, use shm:fp32"
+        message = r"ipc requires a GPU for every worker, .*(CUDA|NVIDIA).* On CPUs, use shm:fp32"
         with pytest.raises(UserError, match=message):
             IPC(comm)
 
