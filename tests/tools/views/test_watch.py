@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 from made_run import events, write_run
 
@@ -56,3 +58,38 @@ def test_the_axis_has_a_name_and_round_ticks(tmp_path, capsys, monkeypatch):
     watch(write_run(tmp_path / "one", events(steps=70, epochs=7)), lambda: True)
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
     assert lines[lines.index(["epoch"] * 2) - 1] == ["2", "4", "6"] * 2
+
+
+def chart(label, values, width=40, height=9):
+    points = list(enumerate(values, 1))
+    return module._chart({label: points}, "step", width, height).plain.splitlines()
+
+
+@pytest.mark.parametrize(
+    ("label", "values", "expected"),
+    [
+        ("training", [100, 1], ["100.0", "10.0", "1.0"]),
+        ("training", [0.3], ["0.548", "0.300", "0.164"]),
+        ("training", [6, 0], ["6", "3", "0"]),
+        ("validation", [7, 1], ["7", "4", "1"]),
+        ("speed", [60, 60], ["60", "30", "0"]),
+    ],
+)
+def test_top_middle_and_bottom_of_the_y_axis(label, values, expected):
+    rows = ["".join(filter(str.isascii, row)).strip() for row in chart(label, values)]
+    assert rows[:7:3] == expected
+
+
+@pytest.mark.parametrize("label", ["training", "validation", "speed"])
+@pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf, 1e308])
+def test_charts_skip_values_that_cannot_be_drawn(label, value):
+    assert chart(label, [2, 1, value]) == chart(label, [2, 1])
+    assert chart(label, [value]) == chart(label, [])
+
+
+@pytest.mark.parametrize("values", [[], [1], [0, 0], [2, 1], [1e299, 1e-299], [1, 1 + 1e-15]])
+@pytest.mark.parametrize("width", [-1, 0, 1, 4, 5, 40, 300])
+def test_charts_have_the_requested_size(values, width, capfd):
+    rows = chart("training", values, width)
+    assert [len(row) for row in rows] == ([width] * 9 if width > 0 else [])
+    assert capfd.readouterr() == ("", "")

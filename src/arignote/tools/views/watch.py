@@ -7,6 +7,7 @@ import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 
 import plotext
@@ -45,6 +46,10 @@ _CHART_HEIGHTS = (8, 16)
 _WIDE = 70
 """The minimum terminal width for showing two charts, and numbers next to the bars."""
 _POINTS = 1000
+_LARGEST = 1e300
+"""Charts skip points with a coordinate of this magnitude or more."""
+_LABEL_WIDTH = 16
+"""If a tick label is longer than this, the axis shows three significant digits instead."""
 _CURVES = {"training": "blue", "validation": "magenta", "speed": "green"}
 _MARKERS = {"training": "braille", "validation": "•", "speed": "braille"}
 _KEYS = {"training": "⠒⠒", "validation": "••"}
@@ -213,25 +218,79 @@ def _points(history: History, events: Sequence[Event], name: str) -> list[Point]
 
 def _chart(curves: dict[str, list[Point]], axis: str, width: int, height: int) -> Text:
     """Render the curves as a text chart. A positive training loss uses a logarithmic scale."""
-    plotext.clear_figure()
-    plotext.limit_size(False, False)
-    plotext.plot_size(width, height)
-    plotext.theme("clear")
-    plotext.frame(False)
-    if curves.get("training") and all(y > 0 for points in curves.values() for _, y in points):
-        plotext.yscale("log")
-    if curves.get("speed"):
-        plotext.ylim(0, max(y for _, y in curves["speed"]))
+    if width < 1 or height < 1:
+        return Text()
+    # Skip NaN, infinity and values that could overflow, which crash plotext's native library.
+    curves = {
+        label: kept
+        for label, points in curves.items()
+        if (kept := [(x, y) for x, y in points if abs(x) < _LARGEST and abs(y) < _LARGEST])
+    }
+    plotext.terminal.limit(False, False)
+    figure = plotext.figure
+    figure.clear()
+    figure.plot_size(width, height)
+    figure.theme("colorless")
+    figure.axes(False)
+    figure.label(axis, "x")
+    if curves:
+        _draw(curves)
+    return Text.from_ansi(figure.build().string())
+
+
+def _draw(curves: dict[str, list[Point]]) -> None:
+    """Add non-empty curves and their axis ticks to plotext's figure."""
+    figure = plotext.figure
+    # plotext 6.1 does not apply its log scale to the limits of an axis that has custom ticks.
+    is_log = "training" in curves and all(y > 0 for points in curves.values() for _, y in points)
+    xs, ys = [], []
     for label, points in curves.items():
-        if points:
-            x, y = zip(*points, strict=True)
-            plotext.plot(x, y, marker=_MARKERS[label], color=_CURVES[label])
-    positions = {x for points in curves.values() for x, _ in points}
-    if len(positions) > 1:
-        ticks = _ticks(min(positions), max(positions))
-        plotext.xticks(ticks, [f"{tick:,.10g}" for tick in ticks])
-    plotext.xlabel(axis)
-    return Text.from_ansi(plotext.build())
+        x = [x for x, _ in points]
+        y = [math.log10(y) if is_log else y for _, y in points]
+        marker = plotext.marker(_MARKERS[label], plotext.pixel(_CURVES[label]))
+        figure.draw(figure.signal(x, y, marker=marker).lines())
+        xs += x
+        ys += y
+    # Braille has several dots per character, so such a curve can reach the edges of the chart.
+    has_braille = any(_MARKERS[label] == "braille" for label in curves)
+    figure.ruler("both").alignment(lim="edge" if has_braille else "center")
+
+    left, right = _limits(xs)
+    if min(xs) == left and max(xs) == right:
+        ticks = _ticks(left, right)
+        labels = [f"{tick:,.10g}" for tick in ticks]
+    else:
+        ticks = _evenly_spaced(left, right, 5)
+        labels = _labels(ticks)
+    figure.ruler("x").lim(left, right).ticks(ticks, labels)
+
+    bottom, top = _limits([0, *ys] if "speed" in curves else ys)
+    ticks = _evenly_spaced(bottom, top, 7)
+    labels = _labels([10 ** min(tick, 308) for tick in ticks] if is_log else ticks)
+    figure.ruler("y").lim(bottom, top).ticks(ticks, labels)
+
+
+def _limits(values: Sequence[float]) -> tuple[float, float]:
+    """Return the limits of an axis. Constant values are centered between the limits."""
+    low, high = min(values), max(values)
+    if not math.isclose(low, high, rel_tol=1e-12, abs_tol=1 / _LARGEST):
+        return low, high
+    margin = abs(low) / 2 if abs(low) > 1 / _LARGEST else 1
+    return low - margin, high + margin
+
+
+def _evenly_spaced(first: float, last: float, count: int) -> list[float]:
+    return [first + (last - first) / (count - 1) * n for n in range(count)]
+
+
+def _labels(ticks: Sequence[float]) -> list[str]:
+    """Format ascending ticks with enough decimals to tell them apart."""
+    decimals = 0
+    if any(tick % 1 for tick in ticks):
+        gap = min(high - low for low, high in pairwise(ticks)) or 1
+        decimals = max(0, math.ceil(-math.log10(2 * gap))) + 1
+    labels = [f"{tick:.{decimals}f}" for tick in ticks]
+    return labels if max(map(len, labels)) <= _LABEL_WIDTH else [f"{tick:.3g}" for tick in ticks]
 
 
 def _ticks(first: float, last: float) -> list[float]:
