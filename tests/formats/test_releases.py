@@ -130,7 +130,6 @@ def expected(name, version):
     return weights
 
 
-@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
 @pytest.mark.parametrize(
     ("version", "name", "matrices"),
     [

@@ -328,3 +328,18 @@ finally:
     out = run_with_kernel(caller, code)
     assert out.startswith("ZeroDivisionError")
     assert re.search(r"(?s)worker 0 on .*return 1 / 0  # in an earlier cell", out)
+
+
+def test_a_data_loader_has_the_classes_of_the_cells(caller: Any) -> None:
+    code = """
+import torch
+class Squares:
+    def __len__(self):
+        return 3
+    def __getitem__(self, index):
+        return index**2
+def load():
+    return [int(one) for one in torch.utils.data.DataLoader(Squares(), num_workers=1)]
+print(arignote.spawn(load, workers=1))
+"""
+    assert "[0, 1, 4]" in run(caller, code)[0]

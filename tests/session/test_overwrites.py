@@ -168,7 +168,6 @@ HARMLESS = {
     **{
         name: lambda p, name=name: [getattr(optim, name)(p, 0.03)]
         for name in ("Adam", "AdamW", "RMSprop", "Adagrad", "Adafactor", "Rprop", "Muon")
-        if hasattr(optim, name)
     },
 }
 

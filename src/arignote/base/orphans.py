@@ -11,6 +11,20 @@ _SIGKILL = 9
 """Windows has no `signal.SIGKILL`, but must import this module to report that Linux is required."""
 
 
+def prepare_fork_server(worker: int) -> None:
+    """Make this fork server of `multiprocessing`, and the processes it forks, die with a worker."""
+    from multiprocessing.util import register_after_fork
+
+    die_with_parent(parent=worker)
+    server = os.getpid()
+
+    def in_child(_: object) -> None:
+        if os.getppid() == server:
+            die_with_parent(parent=server)
+
+    register_after_fork(prepare_fork_server, in_child)
+
+
 def die_with_parent(number: int = _SIGKILL, parent: int | None = None) -> None:
     """Ask the kernel to send this process signal `number` when its parent dies (Linux only).
 

@@ -7,6 +7,7 @@ only unpickle data that one of them wrote.
 from __future__ import annotations
 
 import linecache
+import multiprocessing
 import os
 import pickle
 import platform
@@ -81,6 +82,8 @@ def work(shared: str) -> None:
         setattr(sys, name, stream)
     # All workers join now, so that none waits for a worker that returns without having joined.
     rank, pid = arignote.rank(), os.getpid()
+    # Only a forked process, such as a data loader, has the classes of a notebook's cells.
+    multiprocessing.set_start_method("fork", force=True)
     classes: list[type] = []
     try:
         with (folder / CALL).open("rb") as file:

@@ -34,10 +34,11 @@ def problem(environment: Mapping[str, str]) -> str:
 
 def warning(host: str, why: str, *, runs_copy: bool = False) -> str:
     """Return the warning for a GPU host on which Triton has no usable C compiler."""
-    advice = f"Run `sudo apt install gcc python3-dev` on {host} to fix this."
+    headers = f"python{sysconfig.get_python_version()}-dev"
+    advice = f"Run `sudo apt install gcc {headers}` on {host} to fix this."
     if runs_copy:
         # A copied Python environment gets its headers from the local host.
-        here = "Run `sudo apt install python3-dev` on the local host to fix this."
+        here = f"Run `sudo apt install {headers}` on the local host to fix this."
         advice = (
             here
             if "Python.h" in why

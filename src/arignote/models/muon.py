@@ -87,12 +87,6 @@ class MuonWithAdamW(torch.optim.Optimizer):
     def __init__(
         self, groups: Sequence[dict[str, Any]], hidden: set[int], settings: Optimizer
     ) -> None:
-        if not hasattr(torch.optim, "Muon"):
-            raise UserError(
-                f"the muon optimizer requires torch 2.9 or newer, but torch {torch.__version__} is "
-                "installed. Upgrade torch, or use adamw."
-            )
-
         def part(*, is_hidden: bool) -> list[dict[str, Any]]:
             chosen = ([p for p in g["params"] if (id(p) in hidden) == is_hidden] for g in groups)
             return [{**g, "params": own} for g, own in zip(groups, chosen, strict=True) if own]

@@ -17,6 +17,7 @@ from multiprocessing.util import register_after_fork
 from typing import NamedTuple
 
 from arignote.base.env_vars import JOINED_VARIABLE, OF_JOB, checksum
+from arignote.base.internals.patches import patch_of_spawned_commands
 from arignote.base.orphans import die_with_parent
 from arignote.comm.process_groups import rendezvous_without_mpi, started_by_mpi
 from arignote.comm.rendezvous import size_in_variables
@@ -67,6 +68,16 @@ def prepare_forks(*, has_launcher: bool) -> None:
 
     # Only affect `multiprocessing` children, since others may be meant to outlive the script.
     register_after_fork(prepare_forks, in_child)
+
+    # By default, a separate server forks the processes, and they inherit its state instead.
+    def for_server(word: str) -> str:
+        if "from multiprocessing.forkserver import main" not in word or os.getpid() != worker:
+            return word
+        if has_launcher and threading.get_ident() == main:
+            word = f"import arignote.base.orphans as o; o.prepare_fork_server({worker}); {word}"
+        return f"import signal; signal.signal(signal.SIGUSR1, signal.SIG_IGN); {word}"
+
+    patch_of_spawned_commands(for_server).hold()
 
 
 def _joined_parent() -> Identity | None:

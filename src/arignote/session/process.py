@@ -28,6 +28,7 @@ from arignote.base import (
 )
 from arignote.base.env_vars import RUN_VARIABLE
 from arignote.base.errors import ArignoteError, UserError
+from arignote.base.internals.patches import patch_of_child_errors
 from arignote.base.orphans import die_with_parent
 from arignote.base.outage import timeout_for_outage
 from arignote.comm.process_groups import ProcessGroups, open_groups, started_by_mpi
@@ -109,7 +110,8 @@ class Process:
             no_exchange_warning.watch(workers.rank, has_joined=not everyone.uses_gloo)
         self._patches.append(internals.patch_of_exit(self._exit).hold())
         if everyone.uses_gloo and multiprocessing.parent_process() is not None:
-            # A process that multiprocessing has forked runs no exit handlers.
+            self._patches.append(patch_of_child_errors(self._fail_as_child).hold())
+            # This runs before multiprocessing waits for the process's own children.
             multiprocessing.util.Finalize(None, self._leave_as_child, exitpriority=_FIRST)
         else:
             atexit.register(self.leave)
@@ -220,11 +222,12 @@ class Process:
             sys.stdout.flush()
             sys.stderr.write(log.on_own_line(f"arignote: worker {self._rank}: {line}\n"))
 
-    def _leave_as_child(self) -> None:
-        """Shut down a worker started by `multiprocessing`, which does not call `sys.excepthook`."""
-        error = sys.exc_info()[1]
-        if isinstance(error, Exception):
+    def _fail_as_child(self, error: Exception) -> None:
+        if os.getpid() == self.pid:
             failure.report_and_exit(error, self._rank)
+
+    def _leave_as_child(self) -> None:
+        """Shut down a worker that `multiprocessing` has started."""
         if isinstance(self._status, int):
             # `mp.spawn` has written the error to a file. The parent shows the error of the first
             # worker to exit, so this worker must not wait for the others.

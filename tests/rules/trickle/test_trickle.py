@@ -194,9 +194,6 @@ def muon(parameters, rate):
 
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.Adam, muon])
 def test_only_normalizing_optimizers_get_a_stretch(kind):
-    if kind is muon and not hasattr(torch.optim, "Muon"):
-        pytest.skip("this torch has no Muon")
-
     def work(comm):
         run = Run(comm, "trickle:one_in=2,delay=1", kind=kind).train(60)
         run.end()

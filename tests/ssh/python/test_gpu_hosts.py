@@ -76,7 +76,7 @@ def test_a_missing_compiler_is_named_once_and_before_python_is_copied(bare):
     pretend_gpus(bare)
     add_program(bare, "cat", "NVRM version: Kernel Module  580.65.06")
     err = bare.run(SCRIPT)[1]
-    assert err.count("C compiler") == 1 and "python3-dev" not in err
+    assert err.count("C compiler") == 1 and "install gcc python" not in err
     assert err.index("C compiler") < err.index("from the Python environment")
     assert (bare.project / "native").read_text() == "1"
 

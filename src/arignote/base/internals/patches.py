@@ -156,6 +156,25 @@ def patch_of_spawned_commands(change: Callable[[str], str]) -> Patch:
     return Patch(lambda: util, "spawnv_passfds", wrap)
 
 
+def patch_of_child_errors(report: Callable[[Exception], None]) -> Patch:
+    """Return a patch that calls `report` with the error that ends a `multiprocessing` child.
+
+    Such a process does not call `sys.excepthook`, and its exit handlers cannot see the error.
+    """
+    import traceback
+
+    def wrap(original: Callable[..., None]) -> Callable[..., None]:
+        def print_exc(*arguments: Any, **options: Any) -> None:
+            caller, error = sys._getframe(1).f_code.co_qualname, sys.exception()
+            if caller == "BaseProcess._bootstrap" and isinstance(error, Exception):
+                report(error)
+            original(*arguments, **options)
+
+        return print_exc
+
+    return Patch(lambda: traceback, "print_exc", wrap)
+
+
 def patch_of_temporary_folder(note: Callable[[str], None]) -> Patch:
     """Return a patch that calls `note` with each temporary directory of `multiprocessing`."""
     from multiprocessing import current_process, util

@@ -15,7 +15,11 @@ from typing import Any
 _DDP = "DistributedDataParallel"
 
 REASONS: dict[str, dict[str, str]] = {
-    "Stop all workers when one of them fails": {"sys": "excepthook exit", "os": "_exit"},
+    "Stop all workers when one of them fails": {
+        "sys": "excepthook exit",
+        "os": "_exit",
+        "traceback": "print_exc",
+    },
     "Clean up the temporary directories of killed workers": {"multiprocessing": "get_temp_dir"},
     "Let rules observe backward passes and optimizer steps": {
         "torch": "backward",

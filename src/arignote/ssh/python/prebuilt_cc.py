@@ -29,7 +29,7 @@ def main(folder: str, compiler: str, *words: str) -> None:
         os.execv(compiler, [compiler, *words])
     sys.exit(
         "arignote: this host has no C compiler, so it cannot compile this code (Arignote only "
-        "provides a prebuilt copy of Triton's own module). Run `sudo apt install gcc python3-dev` "
+        "provides a prebuilt copy of Triton's own module). Run `sudo apt install gcc libc6-dev` "
         "on this host to install a compiler."
     )
 

@@ -167,7 +167,12 @@ def _lstat(paths: Paths, original: Function) -> Function:
                 target = os.fsdecode(os.readlink(path, dir_fd=dir_fd))
             except OSError:
                 return original(path, dir_fd=dir_fd)  # The file has just arrived.
-            status = status_of(target, status) if is_placeholder(target) else status
+            if is_placeholder(target):
+                status = status_of(target, status)
+                # `Path.glob` checks a literal name in this way, and native code may read it next.
+                if (caller := sys._getframe(1).f_back) and caller.f_code.co_name == "select_exists":
+                    with suppress(OSError):
+                        paths.fetch(path, dir_fd, waits=False, need=Need.ASKED)
         return _as_written(paths, path, dir_fd, status)
 
     return lstat
