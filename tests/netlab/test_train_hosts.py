@@ -39,6 +39,7 @@ def test_two_and_four_hosts_give_the_bits_of_one(mpi_lab, train, mpi, hosts, opt
 KILLED = """
 import glob, os, signal, multiprocessing, torch
 torch.distributed.init_process_group("gloo")
+multiprocessing.set_start_method("fork")
 batches = iter(torch.utils.data.DataLoader(torch.zeros(8, 2), num_workers=1))
 next(batches)
 torch.distributed.barrier()

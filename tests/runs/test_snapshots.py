@@ -101,7 +101,7 @@ def train(data, passes_loader=True, steps=True):
 from arignote.engine import memory
 memory._SHARE = 1e9
 train(iter(torch.ones(3, 1, 1)))
-train(DataLoader(torch.ones(15, 1), num_workers=1))
+train(DataLoader(torch.ones(15, 1), num_workers=1, multiprocessing_context="fork"))
 train(DataLoader(torch.ones(15, 1)), passes_loader=False)
 train(DataLoader(torch.ones(220, 1)), steps=False)
 def ahead(batches):

@@ -78,6 +78,7 @@ def plain():
     options = {"drop_last": kind == "drop-last"}
     if kind == "processes":
         options = {"num_workers": 1 + dist.get_rank() % 2, "persistent_workers": True}
+        options["multiprocessing_context"] = "fork"
     loader = loader_of(data, **options)
     stateful = (net, optimizer, scheduler)
     for one, state in zip(stateful, torch.load(resumed / "0.pt") if resumed else (), strict=False):

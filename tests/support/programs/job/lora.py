@@ -67,7 +67,9 @@ trained = [weight for weight in base.unet.parameters() if weight.requires_grad]
 optimizer = torch.optim.AdamW(trained, 1e-3)
 with accelerator.main_process_first():
     images = load_dataset("imagefolder", data_dir="images", split="train").with_transform(encode)
-loader = torch.utils.data.DataLoader(images, shuffle=True, num_workers=1)
+loader = torch.utils.data.DataLoader(
+    images, shuffle=True, num_workers=1, multiprocessing_context="fork"
+)
 schedule = get_cosine_schedule_with_warmup(optimizer, 2, len(loader))
 unet, optimizer, loader, schedule = accelerator.prepare(base.unet, optimizer, loader, schedule)
 accelerator.init_trackers("logs")
