@@ -108,7 +108,7 @@ $(ALL): $(DOCS)
 	@# Install torchvision separately: with a CPU build of torch its import fails, which would break Lightning too.
 	@$(BIN)/python $(PIP) $(PINNED) --no-deps --upgrade --target $(VENV)/vision torchvision
 	@# The oldest DeepSpeed that we serve lies beside the newest.
-	@$(BIN)/python $(UV) --no-deps --upgrade --target $(VENV)/old-deepspeed deepspeed==0.16.8
+	@$(BIN)/python $(UV) --no-deps --upgrade --target $(VENV)/old-deepspeed deepspeed==0.18.6
 	@touch $(ALL)
 
 # The ends of the ranges in pyproject.toml. Each has an environment of its own, without our pins.

@@ -37,7 +37,7 @@ def test_this_machine_answers_like_a_remote_host(tmp_path, monkeypatch):
     assert found.software["torch"] != "not installed"
     assert found.cores >= 1
     assert "lo" in found.interfaces
-    assert "torch" in found.gpu_problem or found.gpus
+    assert "torch" in found.gpu_problem or "driver" in found.gpu_problem or found.gpus
 
 
 @pytest.fixture

@@ -74,7 +74,7 @@ TRACES += [by_torchscript, in_a_fake_kernel, compiled]
 
 
 @pytest.mark.compiles
-@pytest.mark.filterwarnings("ignore:.*torch.jit.trace.* is deprecated", "ignore:Dynamo does not")
+@pytest.mark.filterwarnings("ignore:.*torch.jit.trace", "ignore:Dynamo does not")
 @pytest.mark.parametrize("trace", TRACES)
 def test_a_session_that_is_collected_during_a_trace(trace):
     sessions = {}

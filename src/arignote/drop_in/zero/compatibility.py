@@ -13,7 +13,7 @@ from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.base.internals import deepspeed
 from arignote.drop_in.zero import hosts
 
-_OLDEST = "0.16.8"
+_OLDEST = "0.18.6"
 NEWEST_TESTED = "0.20.4"
 _SUPPORTED = """
     train_batch_size train_micro_batch_size_per_gpu gradient_accumulation_steps gradient_clipping
@@ -29,11 +29,10 @@ _SUPPORTED = """
 _UNSUPPORTED = {
     _OLDEST: """
         amp autotuning compile compression_training curriculum_learning data_efficiency
-        data_parallel_size eigenvalue elasticity graph_harvesting hybrid_engine nebula
-        progressive_layer_drop sequence_parallel_size sparse_attention sparse_gradients
+        data_parallel_size datastates_ckpt eigenvalue elasticity graph_harvesting hybrid_engine
+        nebula progressive_layer_drop sequence_parallel_size sparse_attention sparse_gradients
         tensor_parallel use_data_before_expert_parallelism weight_quantization
     """,
-    "0.18.1": "datastates_ckpt",
     "0.19.2": "expert_parallel",
     "0.19.3": "quantize_training",
     "0.19.6": "gradient_allreduce_op",

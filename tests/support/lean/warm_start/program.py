@@ -175,7 +175,7 @@ class _Hidden:
 def run(request):
     """Run the program. The interpreter then ends as usual, with threads and exit handlers."""
     main = sys.modules["__main__"] = ModuleType("__main__")
-    vars(main).update(__builtins__=builtins, __annotations__={}, __loader__=BuiltinImporter)
+    vars(main).update(__builtins__=builtins, __loader__=BuiltinImporter)
     signal.pthread_sigmask(signal.SIG_SETMASK, request["blocked"])
     # The stub's may do more than ours, as that of the simulated GPUs does.
     del sys.modules["sitecustomize"]

@@ -140,7 +140,7 @@ REFUSED = {
     )().step(),
     "zero.Init with a custom process group": own_group,
     "sparse gradients": sparse,
-    "0.16.7 (the oldest supported version is 0.16.8": other_version("0.16.7"),
+    "0.18.5 (the oldest supported version is 0.18.6": other_version("0.18.5"),
     "9.0, which does not have DeepSpeedEngine.gone": other_version("9.0", "DeepSpeedEngine.gone"),
 }
 
