@@ -185,7 +185,7 @@ $(OTHERS)/torch/.shared:
 $(OTHERS)/%/.ready: $(WANTED)/%.txt pyproject.toml $(OTHERS)/torch/.shared | $(READY)
 	@$(PYTHON) -m venv --without-pip $(@D)
 	@$(BIN)/python $(UV) --python $(@D)/bin/python --requirement $< --editable . \
-	  --override tests/support/programs/shared.txt
+	  $(addprefix --override ,tests/support/programs/shared.txt $(wildcard $(WANTED)/$*.override))
 	@site=$$(echo $(@D)/lib/*/site-packages); shared=$$(realpath $(OTHERS)/torch/lib/*/site-packages); \
 	  echo "import site; site.addsitedir('$$shared')" > $$site/torch.pth
 	@sed 's|/torch/bin/python|/$*/bin/python|' $(OTHERS)/torch/bin/torchrun > $(@D)/bin/torchrun

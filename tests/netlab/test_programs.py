@@ -58,7 +58,7 @@ TRL = (
     "trl sft --model_name_or_path model --dataset_name texts --output_dir out "
     "--per_device_train_batch_size 1 --max_steps 7"
 )
-LLAMAFACTORY = "llamafactory-cli train llamafactory.yaml"
+LLAMAFACTORY = "env DISABLE_VERSION_CHECK=1 llamafactory-cli train llamafactory.yaml"
 YOLO = "yolo train data=boxes.yaml model=detector.yaml epochs=2 imgsz=64 batch=4 nbs=4 device=0"
 # The stand-in has no expandable segments, which axolotl and LLaMA-Factory's OPTIM_TORCH turn on.
 FIXED_SEGMENTS = " ".join(
