@@ -13,6 +13,7 @@ import io
 import pickle
 import random
 import types
+import uuid
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -166,6 +167,9 @@ class _Digest(pickle.Pickler):
             return str, ()
         if isinstance(item, _OPAQUE):
             return str, (getattr(item, "__qualname__", ""),)
+        if type(item).__module__ == "itertools":
+            # These iterators cannot be pickled, so assume that they have advanced.
+            return str, (uuid.uuid4().hex,)
         if isinstance(item, torch.Tensor) and item.layout == torch.strided:
             self.size += item.nbytes
             return str, (f"{item.shape} {_checksum(item)}",)
