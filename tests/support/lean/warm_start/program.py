@@ -7,6 +7,7 @@ import builtins
 import ctypes
 import fcntl
 import importlib
+import linecache
 import multiprocessing
 import os
 import platform
@@ -186,7 +187,9 @@ def run(request):
         if sys.argv[0] == "-m":
             runpy._run_module_as_main(target)
         elif sys.argv[0] == "-c":
-            exec(compile(target, "<string>", "exec"), vars(main))
+            code = compile(target, "<string>", "exec")
+            linecache._register_code(code, target, "<string>")  # Tracebacks then show the lines.
+            exec(code, vars(main))
         else:
             path = os.path.join(request["folder"], target)
             loader = SourceFileLoader("__main__", path)
