@@ -10,6 +10,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 QSGD, TRICKLE = "qsgd:bits=4", "trickle:one_in=15,delay=2"
 STEADY = slice(12, 20)
 """Step 16 looks at the buffers and has the rare checks, and step 20 corrects the buffers."""
+COMPARING = 17 - 1 - STEADY.start
+"""The place in `STEADY` of step 17, in which DDP under qsgd reads its comparison of the weights."""
 CASES = [
     # The Trainer itself reads each loss after backward, so it cannot pass a gate.
     {"loop": loop, "model": model, "optimizer": optimizer, "steps": STEADY.stop}
@@ -53,9 +55,12 @@ def test_no_wait_of_ours_follows_backward(hosts, plain, rule, own_waits, shares)
         show(f"{rule} {shares}", case, results[1]["steps"][STEADY], plain(case)[STEADY])
     for case, results in zip(cases, found, strict=True):
         # Under qsgd, FSDP's drift check waits for the previous step, with the forward pass queued.
-        waits = own_waits + ((rule, case["loop"]) == (QSGD, "fsdp"))
         for result in results:
-            for ours, theirs in zip(result["steps"][STEADY], plain(case)[STEADY], strict=True):
+            steps = zip(result["steps"][STEADY], plain(case)[STEADY], strict=True)
+            for place, (ours, theirs) in enumerate(steps):
+                waits = own_waits + (
+                    rule == QSGD and (case["loop"] == "fsdp" or place == COMPARING)
+                )
                 assert not ours["was_blocked"], case
                 assert ours["update_waits"] == theirs["update_waits"], case
                 assert ours["waits"] <= theirs["waits"] + waits, case
@@ -74,7 +79,8 @@ def added_bytes(hosts, plain, runs, own_waits):
         show(f"{rule}, {has_triton=}, {case['optimizer']}, {case['dtype']}", case, ours, theirs)
         # In step 16, trickle searches the state of other optimizers for master weights.
         ours = ours if case["optimizer"] == "AdamW" else ours[-4:]
-        assert {(step["waits"], step["update_waits"]) for step in ours} == {(own_waits, 0)}
+        usual = [step for at, step in enumerate(ours) if rule == TRICKLE or at != COMPARING]
+        assert {(step["waits"], step["update_waits"]) for step in usual} == {(own_waits, 0)}
         for name, added in (("kept_bytes", kept), ("peak_bytes", peaks)):
             added.append((ours[-1][name] - theirs[-1][name]) / WEIGHTS)
     return kept, peaks

@@ -46,7 +46,11 @@ class Rows(nn.Module):
         own = sum(weight.nbytes for weight in self.lstm.parameters())
         weight = self.lstm.weight_hh_l0
         assert weight.is_cpu or weight.untyped_storage().nbytes() <= own
-        return self.last(self.lstm(images[:, 0])[0][:, -1])
+        torch.backends.mkldnn.enabled = False  # On some CPUs, oneDNN has no LSTM for bf16.
+        try:
+            return self.last(self.lstm(images[:, 0])[0][:, -1])
+        finally:
+            torch.backends.mkldnn.enabled = True
 
 
 class Recurrent(Tiny):
