@@ -319,6 +319,7 @@ SAME_NUMBER_OF_BATCHES = (
     "Give every worker the same number of batches, and base early stopping on a value that is the "
     "same on all workers, such as the all-reduced loss."
 )
+LOST_WORKER = "exited or lost its connection"
 SAME_COLLECTIVES = "All workers must call the same collectives in the same order."
 
 

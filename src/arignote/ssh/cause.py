@@ -89,7 +89,7 @@ class Failure:
 
     def line(self) -> str:
         """Describe the failure in one line."""
-        if self.report is not None:
+        if self.report is not None and self.outlived is None:
             where = f" (worker {self.rank} on {self.host})"
             return self.error if self.is_common else self.error + where
         if self.how is FailureKind.BROKE:

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from arignote.base import control
 from arignote.base.failure import FAILURE_FILE, FailureReport
+from arignote.base.wording import LOST_WORKER
 from arignote.ssh.cause import Failure, FailureKind
 from arignote.ssh.console import Console
 from arignote.ssh.host.torchrun import TORCHRUN_ENDED
@@ -43,8 +44,8 @@ class Marks:
         """Return `cause`, adding the rank that exited early if that explains a lost peer."""
         ended = [rank for rank, code in self.codes.items() if not code]
         is_aborted = cause.code == -signal.SIGABRT and self._output.has_lost_peer(cause.rank or 0)
-        # A worker that wrote a report has already diagnosed the cause.
-        is_late = cause.report is None and (cause.is_effect or is_aborted)
+        # A worker's report already has a diagnosis, unless it only says that a peer is gone.
+        is_late = LOST_WORKER in cause.error if cause.report else cause.is_effect or is_aborted
         return replace(cause, outlived=ended[0]) if ended and is_late else cause
 
     def _failure_in(self, host: str, name: str, text: str) -> Failure | None:

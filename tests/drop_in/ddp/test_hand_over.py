@@ -164,12 +164,13 @@ def test_a_new_wrapper_is_judged_anew(cli):
 
 
 @pytest.mark.slow
-def test_a_worker_that_misses_the_step_of_the_hand_over_ends_as_under_ddp(cli):
+def test_a_worker_that_misses_the_step_of_the_hand_over_keeps_everyone_on_qsgd(cli):
     habits = ["SkipsAlone", "SkipsBeforeCollective", "StepsLate", "SkipsItsLastStep"]
     ended = run_jobs(cli, "abc", habits)
     for name, one in ended.items():
         assert one.codes == [0, 0, 0] and one.results[0] == one.results[1], f"{name}: {one}"
-        assert (one.results[0] == one.results[2]) == (name == "StepsLate"), f"{name}: {one}"
+        # The weights of a worker that has skipped a step are reset, unless training ends first.
+        assert (one.results[0] == one.results[2]) == (name != "SkipsItsLastStep"), f"{name}: {one}"
     assert not ended.pop("SkipsItsLastStep").said
     for one in ended.values():
         assert re.search(KEEPS.format("do not all take the same optimizer steps"), one.said), one
@@ -241,7 +242,9 @@ def test_a_habit_that_begins_later_gets_a_message_that_names_qsgd(cli):
     words = {"LateJoin": "join", "LateLBFGS": "LBFGS", "LateLayer": "layer", "LateRates": "step 13"}
     for name, one in run_jobs(cli, "ab", list(words)).items():
         assert one.codes == ([0, 0] if name == "LateRates" else [2, 2]), f"{name}: {one}"
-        assert re.search(f"(?m)^arignote: .*{words[name]}.*ARIGNOTE_RULE=qsgd", one.said), one
+        assert re.search(f"(?m)^arignote: .*{words[name]}.*(ARIGNOTE_RULE=|use )qsgd", one.said), (
+            one
+        )
         assert "Traceback" not in one.said
 
 
