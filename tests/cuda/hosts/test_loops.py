@@ -86,7 +86,7 @@ def test_bsp_and_trickle(hosts, gpus, way):
 )
 def test_auto_hands_over(hosts, gpus, way, loops):
     # The gradients must be large enough for a hand-over to pay.
-    cases = cases_of(loops.split(), width=701, steps=24, delay_ms=0.2)
+    cases = cases_of(loops.split(), width=701, steps=32, alike_steps=8, delay_ms=0.2)
     output, found = hosts.train("--rule auto", cases, gpus=gpus, way=way, rate="4mbit")
     assert output.count("arignote: switching ") == len(cases), output
     for case, results in zip(cases, found, strict=True):

@@ -13,10 +13,10 @@ import torch
 import torch.distributed as dist
 
 
-def run(loop, rule="", delay_ms=0, width=67, steps=6):
+def run(loop, rule="", delay_ms=0, width=67, steps=6, alike_steps=0):
     if rule:
         os.environ["ARIGNOTE_RULE"] = rule
-    model, data = task.Net(width), task.samples(steps)
+    model, data = task.Net(width), task.samples(steps, alike_steps)
     inputs = set()
     model.head.register_forward_pre_hook(lambda _, x: inputs.add((str(x[0].device), len(x[0]))))
     with cuda_stand_in.delay(delay_ms):

@@ -34,11 +34,17 @@ class Net(nn.Module):
         return {"loss": nn.functional.cross_entropy(logits.float(), labels)}
 
 
-def samples(steps):
+def samples(steps, alike_steps=0):
+    """In the first `alike_steps`, up to four workers get the same classes, so `auto` may switch."""
     generator = torch.Generator().manual_seed(1)
     centers = torch.randn(CLASSES, FEATURES, generator=generator)
     noisy = centers + 0.3 * torch.randn(steps, CLASSES, FEATURES, generator=generator)
-    return [{"x": x, "labels": label} for step in noisy for label, x in enumerate(step)]
+    found = [{"x": x, "labels": label} for step in noisy for label, x in enumerate(step)]
+    for place in range(alike_steps * CLASSES):
+        label = place // 4 % CLASSES
+        noise = 0.3 * torch.randn(FEATURES, generator=generator)
+        found[place] = {"x": centers[label] + noise, "labels": label}
+    return found
 
 
 def sgd(model, **options):
