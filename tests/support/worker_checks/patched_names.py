@@ -66,6 +66,7 @@ PLACES = {
         name: [name]
         for name in ["builtins", "fcntl", "io", "os", "platform", "shutil", "sqlite3", "sys"]
     },
+    "traceback": ["traceback"],
     "multiprocessing": ["multiprocessing.util"],
     "SourceFileLoader": ["importlib.machinery:SourceFileLoader"],
     "Popen": ["subprocess:Popen"],
