@@ -89,7 +89,7 @@ class Process:
         self._status: Any = None
         """The argument that the script passed to `sys.exit`."""
         self._handled_error = getattr(sys, "last_exc", None)
-        """An error from before the run, or one after which the script's excepthook has exited."""
+        """An error that is no failure: it predates the run, or the script then exited with 0."""
         self._patches = [internals.patch_of_excepthook(self._uncaught).hold()]
         """These patches outlast `detach`, since an error must end all workers at any time."""
         self.groups = self._join(rendezvous)
@@ -277,7 +277,8 @@ class Process:
 
     def _exit(self, status: Any = None, /) -> NoReturn:
         """Replace `sys.exit` to record the exit status or message for `leave` to report."""
-        self._handled_error = getattr(sys, "last_exc", None)
+        if not status:
+            self._handled_error = getattr(sys, "last_exc", None)
         if isinstance(status, int):
             # The system keeps only the lowest byte of a status, and 0 is no failure.
             self._status = (status & 255) or None
@@ -291,7 +292,8 @@ class Process:
 
 def _error_that_ended_script() -> BaseException | None:
     error = getattr(sys, "last_exc", None)
-    # Libraries also set `last_exc` when they print an error, but it has not left the last frame.
+    # Libraries also set `last_exc` when they print an error. Only an uncaught error propagates
+    # through the outermost frame.
     frame = getattr(getattr(error, "__traceback__", None), "tb_frame", None)
     is_last = frame and frame.f_back is None and not frame.f_code.co_flags & _RESUMABLE
     return error if is_last else None

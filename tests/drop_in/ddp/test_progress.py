@@ -131,7 +131,11 @@ import ctypes, sys, time, torch, torch.distributed as dist
 dist.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
-sys.excepthook = lambda kind, error, _: print("logged", error)
+def log(kind, error, _):
+    print("logged", error)
+    if sys.argv[1] == "exits":
+        sys.exit(1)
+sys.excepthook = log
 model(torch.ones(2)).sum().backward(), optimizer.step()
 if sys.argv[1] == "is printed":
     ctypes.pythonapi.PyRun_SimpleString(b"raise OSError('harmless')")
@@ -147,9 +151,10 @@ def test_a_worker_that_fails_with_its_own_excepthook_does_not_wait_for_the_other
     (cli.folder / "train.py").write_text(OWN_EXCEPTHOOK)
     # With a summary to write, a worker that ends normally waits for the others.
     variables = {"ARIGNOTE_RULE": TRICKLE, "ARIGNOTE_OUT": "out"}
-    with started_workers(cli, 2, "train.py", "ends it", **variables) as waits:
-        first = waits[0]()
-    assert first.returncode == 1 and "logged fatal" in first.stdout
+    for hook in "returns", "exits":
+        with started_workers(cli, 2, "train.py", hook, **variables) as waits:
+            first = waits[0]()
+        assert first.returncode == 1 and "logged fatal" in first.stdout
     for ended in run_workers(cli, 2, "train.py", "is printed", ARIGNOTE_RULE=TRICKLE):
         assert "logged harmless" in ended.stdout
 
