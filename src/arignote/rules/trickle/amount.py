@@ -22,8 +22,8 @@ LADDER = (
 )
 """The candidate values of `one_in`. Each sends about 0.7 times the bytes of the previous value."""
 SPARSEST = 127
-"""Above this `one_in`, a second worker helps little. See "The limit of trickle" in
-docs/benchmarks/loss.md, on which `harm` is also based."""
+"""Above this `one_in`, training needs so many extra steps that Arignote warns. See "The limit of
+trickle" in docs/benchmarks/loss.md."""
 DENSE = 15
 """With two senders, denser messages did not lower the loss of a small GPT or of distilgpt2."""
 _STEEP_FROM = 63
