@@ -114,8 +114,9 @@ $(ALL): $(DOCS)
 # The ends of the ranges in pyproject.toml. Each has an environment of its own, without our pins.
 EXTRAS := mpi,demo,onnx,hf,parquet,frameworks,tensorboard,wandb,mlflow,optuna,jax,pytensor
 # The newest huggingface_hub needs a later click than our lowest.
-# Our lowest MLflow imports pkg_resources, and our lowest wandb fails if GitPython rejects an old git.
-OLD_ENOUGH := 'click==8.1.*' 'setuptools<81' 'gitpython<3.2'
+# Our lowest MLflow and wandb need the pkg_resources and distutils of setuptools, and that wandb fails
+# if GitPython rejects an old git.
+OLD_ENOUGH := 'click==8.1.*' 'setuptools==80.*' 'gitpython<3.2'
 LIST   := selection
 listed = $(or $(TESTS),$(shell grep -E '^(tests/|--deselect=)' tests/support/versions/$(LIST).txt),\
   $(error there is no list of tests named $(LIST); use LIST=selection or LIST=patches))
