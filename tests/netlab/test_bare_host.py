@@ -23,9 +23,9 @@ VERSION = sysconfig.get_python_version()
 HIDDEN = (
     *("bin/python*", "bin/rsync", "lib/python3*", "local/lib/python3*", "include/python3*"),
     *("include/*/python3*", "lib/ssl/cert*"),
-    *(f"lib/*/lib{name}*.so*" for name in ("python", "expat", "ffi", "sqlite3", "ssl", "bz2")),
+    *(f"lib/*/lib{name}*.so*" for name in ("python", "expat", "ffi", "ssl", "bz2")),
 )
-"""What b lacks below /usr."""
+"""The files in /usr that host b does not have. SQLite stays, because newer sshd builds need it."""
 FACTS = """
 import ctypes, getpass, json, os, shutil, signal, sqlite3, ssl, subprocess, sys, sysconfig, torch
 rank, is_first = int(os.environ["RANK"]), os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"

@@ -16,6 +16,7 @@ EXPECTED = {
         "`make test-newest` installs spmd_types": "spmd_types needs the newest PyTorch.",
         # The release tests still need the history, because their other skip messages differ.
         "needs the history of this repository": "CI may run in a shallow clone.",
+        "needs /usr/bin/python3.14": "Debian 13 and Ubuntu 24.04 have only older versions.",
     },
     ".venv-lowest": {
         "`make test-newest` installs spmd_types": "spmd_types needs the newest PyTorch.",
