@@ -19,15 +19,17 @@ _STYLES = {
     plan.WARMED_UP: ("#dcc7a8", "^"),
     plan.QSGD: ("#2e9c6a", "v"),
     plan.TRICKLE: ("#d9730d", "x"),
+    plan.STAYING: ("#7fb2ee", "o"),
     plan.AUTO: ("#1f6fd0", "o"),
 }
-_IN_OVERVIEW = plan.DDP, plan.FP16, plan.POWERSGD, plan.AUTO
+_IN_OVERVIEW = plan.DDP, plan.FP16, plan.POWERSGD, plan.STAYING, plan.AUTO
 _LABELS = {
     plan.DDP: "plain DDP",
     plan.FP16: "DDP + fp16 hook",
     plan.POWERSGD: "DDP + PowerSGD (rank 4)",
     plan.WARMED_UP: "PowerSGD with warm-up (calculated)",
     **{rule: f"Arignote (--rule {rule})" for rule in plan.RULES},
+    plan.STAYING: "Arignote (--rule auto), script that cannot switch to trickle",
 }
 _X_LABEL = "communication-to-computation ratio R (time to send fp32 gradients / time per step)"
 _Y_LABEL = "steady-state speedup of two hosts over one"
@@ -81,7 +83,7 @@ def draw_overview(results: Results, path: Path) -> None:
     """Save the README's chart, which compares `auto` with PyTorch's methods on the GPT task."""
     if not (links := links_of(results)):
         return
-    figure = Figure(figsize=(8, 4.4), layout="constrained")
+    figure = Figure(figsize=(8, 4.8), layout="constrained")
     axes = figure.subplots()
     _draw_task(axes, links, _IN_OVERVIEW)
     directions = "\N{LEFTWARDS ARROW} faster network", "slower network \N{RIGHTWARDS ARROW}"
@@ -90,6 +92,6 @@ def draw_overview(results: Results, path: Path) -> None:
     axes.set_title("Training throughput of a small GPT", size=11)
     axes.set(xlabel=_X_LABEL, ylabel=_Y_LABEL, ylim=(0, None))
     axes.text(0.01, 0.96, "one host", transform=axes.get_yaxis_transform(), va="top", size=9)
-    figure.legend(loc="outside upper center", ncols=len(_IN_OVERVIEW), frameon=False, fontsize=9)
+    figure.legend(loc="outside upper center", ncols=2, frameon=False, fontsize=9)
     figure.supxlabel(_NOTE, fontsize=8, color="#555555")
     figure.savefig(path, dpi=110)

@@ -16,6 +16,7 @@ TASK_TITLES = {"gpt": "GPT", "cnn": "CNN", "distilgpt2": "distilgpt2"}
 TITLES = {plan.DDP: "DDP", plan.FP16: "fp16 hook", plan.POWERSGD: "PowerSGD"}
 TITLES[plan.WARMED_UP] = "PowerSGD with warm-up (calculated)"
 TITLES |= {rule: f"`{rule}`" for rule in plan.RULES}
+TITLES[plan.STAYING] = "`auto`, cannot switch"
 _GPU_JOBS = {
     "Llama 8B, LoRA, RTX 4090": (20e6, 1.33),  # torchtune's README
     "ResNet-50, RTX 4090": (25.6e6, 0.34),  # lambdal/deeplearning-benchmark
@@ -63,9 +64,9 @@ class Link:
         return min((self.over(plan.AUTO, other) for other in plan.OF_TORCH), key=median)
 
 
-def links_of(results: Results, part: str = plan.CURVE) -> list[Link]:
+def links_of(results: Results) -> list[Link]:
     """Return the throughput measurements at each bandwidth."""
-    return [Link(run, one) for run, one in results.items() if run.part == part]
+    return [Link(run, one) for run, one in results.items() if run.part == plan.CURVE]
 
 
 class Kind(NamedTuple):

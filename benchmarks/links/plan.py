@@ -45,7 +45,7 @@ CONSTANT_GPT = replace(GPT, steps=330, decays=False)
 """The GPT of the end-to-end runs, with a constant learning rate."""
 BRIEF_GPT = replace(GPT, steps=60)
 """A short run from scratch, in which a delay of a few steps is a larger part of the training."""
-TIMED_GPT = replace(GPT, step_seconds=0.13)
+TIMED_GPT = replace(GPT, step_seconds=0.21)
 """The task of all runs whose speed is compared. On another machine, set this step time to the
 result of `sizes/gpt`, which keeps R the same."""
 
@@ -65,6 +65,10 @@ COPY = "copy"
 """The no-communication baseline: both hosts train independently."""
 DDP, FP16, POWERSGD = OF_TORCH = "ddp", "fp16", "powersgd"
 QSGD, TRICKLE, AUTO = RULES = "qsgd", "trickle", "auto"
+STAYING = "auto-own-optimizer"
+"""`auto` in a script with its own optimizer class, which cannot switch to `trickle`."""
+RULE_OF = {rule: rule for rule in RULES} | {STAYING: AUTO}
+"""The rule of each method that uses Arignote."""
 WARMED_UP = "powersgd with its warm-up"
 WARM_UP = 0.1
 """Torch advises that PowerSGD sends whole gradients for this part of the steps."""
@@ -79,8 +83,8 @@ FEWEST_BITS, FAST = "qsgd:bits=4", 0.2
 SPARSE = "trickle:one_in=127,delay=2"
 """The sparsest updates that `trickle` chooses without a warning."""
 IN_TURNS = "turns"
-"""The method name of a throughput run, which interleaves its `methods`."""
-CURVE_METHODS = (HALF, COPY, *OF_TORCH, *RULES)
+"""The method name of a throughput run, which interleaves `CURVE_METHODS`."""
+CURVE_METHODS = (HALF, COPY, *OF_TORCH, *RULE_OF)
 """Speedups are relative to `HALF`, which trains on one host while the other host is idle."""
 
 WHOLE_GPT = replace(TIMED_GPT, steps=330)
@@ -103,11 +107,9 @@ TUNED = "powersgd:rank=16,warm_up=2"
 TRIAL_GPT, TRIAL_RATIO = replace(GPT, steps=330), 3
 """The trial ran on a slower machine, where these settings also gave an R of about 4."""
 
-STAYING_GPT = replace(GPT, steps=330, step_seconds=0.22)
-"""In the parts `stays` and `race`, the GPT has its own optimizer class, so `auto` cannot switch to
-`trickle`. These parts were measured on a slower machine than `TIMED_GPT`."""
-STAYING_RATIOS, RACE_RATIO = (8, 25, 79), 25
-STAYING_METHODS = HALF, COPY, POWERSGD, QSGD, AUTO
+RACE_GPT, RACE_RATIO = replace(GPT, steps=330, step_seconds=0.22), 25
+"""In the part `race`, all methods use the optimizer class of `STAYING`. This part was measured on
+another machine than `TIMED_GPT`."""
 RELEASE, RELEASE_COMMIT = "0.12.0", "0.12.0-0-g2162e22e"
 """The method that runs `auto` from the last release without low-rank gradients."""
 RACE_CANDIDATES = {
@@ -115,8 +117,8 @@ RACE_CANDIDATES = {
 }
 """The PowerSGD ranks to try at `RACE_RATIO`. A lower rank gets more steps to reach the target."""
 
-PARTS = "sizes", "curve", "whole", "trial", "stays", "race", "loss"
-SIZES, CURVE, WHOLE, TRIAL, STAYS, RACE, LOSS = PARTS
+PARTS = "sizes", "curve", "whole", "trial", "race", "loss"
+SIZES, CURVE, WHOLE, TRIAL, RACE, LOSS = PARTS
 SIZES_STEPS = 12
 ALL_EVALUATE, FIRST_EVALUATES = "all evaluate", "rank 0 evaluates"
 """The parts of `benchmarks/evaluation.py`, whose runs evaluate after every `EVALUATION_STEPS`."""
@@ -151,11 +153,6 @@ class Run:
         return self.part in (WHOLE, TRIAL, RACE)
 
     @property
-    def methods(self) -> tuple[str, ...]:
-        """The methods that a throughput run interleaves."""
-        return STAYING_METHODS if self.part == STAYS else CURVE_METHODS
-
-    @property
     def mbit(self) -> float:
         """The link's bandwidth in Mbit/s, rounded to two significant digits."""
         return float(f"{32e-6 * self.task.weights / self.task.step_seconds / self.ratio:.2g}")
@@ -177,8 +174,8 @@ def whole_run(method: str, seed: int) -> Run:
 
 def race_run(method: str, seed: int) -> Run:
     """Return the run that measures the time to the target loss if `auto` cannot switch."""
-    _, steps = RACE_CANDIDATES.get(method, (0, STAYING_GPT.steps))
-    return Run(RACE, replace(STAYING_GPT, steps=steps), method, RACE_RATIO, seed)
+    _, steps = RACE_CANDIDATES.get(method, (0, RACE_GPT.steps))
+    return Run(RACE, replace(RACE_GPT, steps=steps), method, RACE_RATIO, seed)
 
 
 def target_run(run: Run) -> Run:
@@ -215,10 +212,9 @@ def runs() -> list[Run]:
     found += [Run(CURVE, TIMED_GPT, IN_TURNS, r, rounds=n) for r, n in CURVE_ROUNDS.items()]
     # DDP comes first, because it sets the target of its seed.
     for seed in SEEDS:
-        found += [whole_run(method, seed) for method in (DDP, FP16, TUNED, ONE, AUTO)]
+        found += [whole_run(method, seed) for method in (DDP, FP16, TUNED, ONE, AUTO, STAYING)]
         found += small_batch_runs(seed)
     found += [Run(TRIAL, TRIAL_GPT, method, TRIAL_RATIO) for method in CANDIDATES]
-    found += [Run(STAYS, STAYING_GPT, IN_TURNS, ratio, rounds=5) for ratio in STAYING_RATIOS]
     for seed in SEEDS:
         found += [race_run(method, seed) for method in (ONE, AUTO, RELEASE, *RACE_CANDIDATES)]
     # The CNN's accuracy is too noisy to be converted into steps.
@@ -255,7 +251,7 @@ class Turns(NamedTuple):
 
 def turns_of(run: Run, method: str) -> Turns:
     """Return how many steps to time for `method`. Network-bound methods need only a few."""
-    if method in (TRICKLE, AUTO):
+    if method in (TRICKLE, AUTO, STAYING):
         # After a pause no message is on its way, so the first steps could not wait for one.
         return Turns(2, run.rounds, 3, 8)
     seconds = expected_step(run, method)
@@ -276,7 +272,7 @@ def expected_seconds(run: Run) -> float:
     choice = max(5 * expected_step(run, QSGD), 13 * task.step_seconds)
     if run.method == IN_TURNS:
         seconds = 2 * start + 2 * choice
-        for method in run.methods:
+        for method in CURVE_METHODS:
             one = turns_of(run, method)
             steps = one.warm_up + one.rounds * (one.lead_in + one.steps)
             seconds += steps * expected_step(run, method)

@@ -13,7 +13,6 @@ from links.figures import (
     TITLES,
     TOO_LARGE_FOR_TRICKLE,
     Kind,
-    Link,
     Results,
     beside_ddp,
     by_seed,
@@ -59,10 +58,6 @@ def _ratio(ratio: float) -> str:
     return f"{float(f'{ratio:.2g}'):g}"
 
 
-def _choices(runs: Iterable[Result]) -> str:
-    return "; ".join(dict.fromkeys(choice_in(one["lines"]) for one in runs))
-
-
 def sizes(results: Results) -> str:
     """Return the table of each task's size and step time on one idle machine."""
     rows = []
@@ -82,26 +77,17 @@ def sizes(results: Results) -> str:
 
 def curve(results: Results) -> str:
     """The steady-state speedup of each method over one idle machine."""
-    return _throughputs(links_of(results), TITLES)
-
-
-def stays(results: Results) -> str:
-    """The same table as `curve`, for the script that cannot switch to `trickle`."""
-    titles = {method: title for method, title in TITLES.items() if method in plan.STAYING_METHODS}
-    return _throughputs(links_of(results, plan.STAYS), titles)
-
-
-def _throughputs(links: list[Link], titles: dict[str, str]) -> str:
-    titles = {plan.COPY: "no-communication baseline"} | titles
+    titles = {plan.COPY: "no-communication baseline"} | TITLES
     rows = [
         [
             *(f"{link.run.mbit:g}", _ratio(link.ratio)),
             *(spread(link.over(method)) for method in titles),
-            _choices([link.result["methods"][AUTO]]),
+            *(choice_in(link.result["methods"][one]["lines"]) for one in (AUTO, plan.STAYING)),
         ]
-        for link in links
+        for link in links_of(results)
     ]
-    return markdown_table(["bandwidth (Mbit/s)", "R", *titles.values(), "`auto` chose"], rows)
+    choices = "`auto` chose", "if it cannot switch"
+    return markdown_table(["bandwidth (Mbit/s)", "R", *titles.values(), *choices], rows)
 
 
 def _kinds() -> list[Kind]:
@@ -164,7 +150,7 @@ def _to_loss(runs: Collection[Result]) -> str:
 def whole(results: Results) -> str:
     """The end-to-end time and the time to DDP's loss, compared with one idle machine."""
     titles = {ONE: "one idle machine", DDP: "DDP", plan.FP16: "fp16 hook"}
-    titles |= {plan.TUNED: "PowerSGD, tuned", AUTO: "`auto`"}
+    titles |= {plan.TUNED: "PowerSGD, tuned", AUTO: "`auto`", plan.STAYING: TITLES[plan.STAYING]}
     return _end_to_end({title: whole_runs(results, method) for method, title in titles.items()})
 
 
@@ -299,7 +285,7 @@ def flaws(results: Results) -> Iterator[str]:
                 yield f"{run.name} needs over {_MOST_PASS_SHARE:.0%} of a step for its optimizer"
         if result.get("asleep_cpu_seconds", 0) > _MOST_ASLEEP_SHARE * plan.expected_seconds(run):
             yield f"{run.name} has workers that use a core during the turns of the others"
-        if run.method == AUTO and not choice_in(result["lines"]):
+        if run.method in (AUTO, plan.STAYING) and not choice_in(result["lines"]):
             yield f"{run.name} has printed no choice"
 
 
@@ -335,5 +321,5 @@ def jobs(_: Results) -> str:
 
 def tables_of(results: Results) -> dict[str, str]:
     """Return all generated tables and sentences, by name."""
-    parts = sizes, curve, loss, whole, small_batch, trial, stays, race, goals, jobs
+    parts = sizes, curve, loss, whole, small_batch, trial, race, goals, jobs
     return {part.__name__: part(results) for part in parts}

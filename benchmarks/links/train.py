@@ -235,7 +235,7 @@ class Training:
         self.job = {"gpt": gpt, "cnn": cnn, "distilgpt2": distilgpt2}[task.name](
             data, task.learning_rate
         )
-        if run.part in (plan.STAYS, plan.RACE):
+        if method == plan.STAYING or run.part == plan.RACE:
             groups = self.job.optimizer.param_groups
             self.job = self.job._replace(optimizer=OwnAdamW(groups, fused=True))
         self.weights = sum(one.numel() for one in self.job.model.parameters())

@@ -5,6 +5,9 @@
 A process has only one rule, and a rule chooses in its first steps. So the host imports torch once,
 and forks a new worker for each method. The workers take turns, and sleep between them. The hosts
 keep in step through a socket in FOLDER, so the workers call no collective that the script lacks.
+
+Arignote's workers connect through gates, as they do in a run over ssh. PyTorch's methods connect
+directly, without encryption.
 """
 
 from __future__ import annotations
@@ -15,12 +18,16 @@ import signal
 import sys
 import time
 import traceback
+from contextlib import closing
 from importlib import import_module
 from importlib.metadata import entry_points
 from multiprocessing.connection import Client, Connection, Listener, Pipe
 from pathlib import Path
 from typing import Any, NoReturn
 
+from arignote.base.env_vars import GATE_VARIABLE
+from arignote.comm.gate import client, tls
+from arignote.ssh.host.ports import Port
 from links import plan
 from links.choices import has_chosen, lines_of_rules
 from links.plan import Run
@@ -57,11 +64,21 @@ class OtherHost:
         return [theirs, own] if RANK else [own, theirs]
 
 
+def open_gate(port: Port, other: OtherHost) -> str:
+    """Start this host's gate, and return the settings that its workers need."""
+    identity, _ = other.gather(tls.new_identity())
+    gate = port.open_gate(identity, RANK, "", 0, "", _WAIT_SECONDS)
+    first_port, _ = other.gather(gate.port)
+    first = os.environ["MASTER_ADDR"]
+    port.set_routes([tls.Route(0, [first], first_port)][:RANK])
+    return json.dumps(client.Settings(gate.channel, RANK, {first: 0}, 0, []))
+
+
 class Worker:
     """The process that trains with one method on this host."""
 
-    def __init__(self, run: Run, method: str, data: Path, folder: Path) -> None:
-        self.steps = 0
+    def __init__(self, run: Run, method: str, data: Path, folder: Path, gate: str) -> None:
+        self.steps, self._gate = 0, gate
         self._log = folder / f"{method}-{RANK}.log"
         self._log.touch()
         self._connection, theirs = Pipe()
@@ -76,8 +93,8 @@ class Worker:
             os.dup2(log, 1)
             os.dup2(log, 2)
             os.environ["MASTER_PORT"] = str(29500 + 10 * plan.CURVE_METHODS.index(method))
-            if method in plan.RULES:
-                os.environ["ARIGNOTE_RULE"] = method
+            if method in plan.RULE_OF:
+                os.environ |= {"ARIGNOTE_RULE": plan.RULE_OF[method], GATE_VARIABLE: self._gate}
                 # This is how `import torch` ends, unless its autoload is off.
                 for backend in entry_points(group="torch.backends"):
                     backend.load()()
@@ -131,7 +148,8 @@ def _wait_for_idle_link() -> None:
 def _warm_up(worker: Worker, run: Run, method: str, other: OtherHost) -> None:
     if steps := plan.turns_of(run, method).warm_up:
         worker.turn(0, steps)
-    while method in plan.RULES and not any(other.gather(has_chosen(method, worker.lines()))):
+    rule = plan.RULE_OF.get(method)
+    while rule and not any(other.gather(has_chosen(rule, worker.lines()))):
         if worker.steps >= _MOST_STEPS_TO_CHOOSE:
             sys.exit(f"{method} has printed no choice that `choices.py` knows")
         worker.turn(0, 1)
@@ -148,7 +166,7 @@ def measure(run: Run, workers: dict[str, Worker], other: OtherHost) -> dict[str,
     for number in range(run.rounds):
         # Each round begins with another method.
         first = number % len(workers)
-        for method in run.methods[first:] + run.methods[:first]:
+        for method in plan.CURVE_METHODS[first:] + plan.CURVE_METHODS[:first]:
             turns = plan.turns_of(run, method)
             if number >= turns.rounds:
                 continue
@@ -174,15 +192,17 @@ def main(run: Run, data: Path, folder: Path) -> None:
     import_module("torch._dynamo")
     other = OtherHost(folder)
     workers: dict[str, Worker] = {}
-    try:
-        for method in run.methods:
-            workers[method] = Worker(run, method, data, folder)
-            _warm_up(workers[method], run, method, other)
-        (folder / f"{RANK}.json").write_text(json.dumps(measure(run, workers, other)))
-        other.gather()
-    finally:
-        for worker in workers.values():
-            os.kill(worker.pid, signal.SIGKILL)
+    with closing(Port()) as port:
+        gate = open_gate(port, other)
+        try:
+            for method in plan.CURVE_METHODS:
+                workers[method] = Worker(run, method, data, folder, gate)
+                _warm_up(workers[method], run, method, other)
+            (folder / f"{RANK}.json").write_text(json.dumps(measure(run, workers, other)))
+            other.gather()
+        finally:
+            for worker in workers.values():
+                os.kill(worker.pid, signal.SIGKILL)
 
 
 if __name__ == "__main__":

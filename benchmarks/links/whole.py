@@ -25,7 +25,7 @@ def result_of(run: Run, data: Path, ddp_loss: float | None) -> Result:
         top = Path(name)
         (top / "setup.sh").write_text(OWN_MACHINE)
         # Torchrun finds the project on both hosts, while `arignote run` must copy it.
-        for disk in ["disk0"] if run.method == plan.AUTO else ["disk0", "disk1"]:
+        for disk in ["disk0"] if run.method in plan.RULE_OF else ["disk0", "disk1"]:
             shutil.copytree(Path(__file__).parent, top / disk / "project/links")
             shutil.copy(data / "input.txt", top / disk / "project")
         variables = "OMP_NUM_THREADS=1"
@@ -50,7 +50,7 @@ def _command(run: Run, variables: str) -> str:
     script = shlex.join(["-m", "links.train", run.to_json(), ".", "."])
     if run.method in (plan.ONE, plan.HALF):
         return f"{python} {script}"
-    if run.method == plan.AUTO:
+    if run.method in plan.RULE_OF:
         return f"{python} -m arignote run --hosts localhost,b --rule auto {script}"
     torchrun = f"{variables} {python} -m torch.distributed.run --nnodes=2 --master-addr=h0"
     second = shlex.quote(f"cd ~/project; {torchrun} --node-rank=1 {script}")
