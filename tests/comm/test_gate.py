@@ -289,7 +289,7 @@ os.environ["MASTER_ADDR"] = "first"
 if rank:
     with pytest.raises(UserError, match="RPC opens its own .*ARIGNOTE_CONNECT=direct"):
         rpc.init_rpc("worker", rank=rank, world_size=2)
-for one in psutil.Process().net_connections("tcp"):
+for one in (one for one in psutil.net_connections("tcp") if one.pid == os.getpid()):
     assert one.laddr.ip.removeprefix("::ffff:").startswith("127."), one
     if one.status == "LISTEN":
         with pytest.raises(TimeoutError):

@@ -51,5 +51,6 @@ def test_only_a_group_that_the_worker_has_not_joined_counts(lab):
     )
     assert "joining" not in lab.log("once") + lab.log("alone")
     assert "worker 0 on localhost is waiting for it" in lab.log("shell", 1).splitlines()[-1]
-    # Within one process, the worker itself may be the first to notice.
-    assert "init_process_group" in lab.log("twice", 1).splitlines()[-1]
+    # Within one process, the worker itself may be the first to notice that the other has gone.
+    last = lab.log("twice", 1).splitlines()[-1]
+    assert "init_process_group" in last or "after worker 1 had exited" in last

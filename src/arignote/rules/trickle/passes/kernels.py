@@ -227,7 +227,8 @@ def _formula(
     shape: tl.tensor,
 ) -> Any:
     """Return the values to encode, the new global weights and the local change for one tile."""
-    for number in range(own):
+    # On Python 3.14, Triton 3.5 compiles `range` only with all three arguments.
+    for number in range(0, own, 1):
         at = tl.load(slots + number)
         is_hit, added = _decode(scale, codes, at, -1.0, rows, shape)
         residual = tl.where(is_hit, residual + added, residual)
@@ -241,7 +242,7 @@ def _formula(
     residual = residual + step + change
     limit = tl.abs(residual) * _AHEAD_LIMIT
     residual += tl.minimum(tl.maximum(tl.load(numbers + tables.AHEAD) * step, -limit), limit)
-    for number in range(arrived):
+    for number in range(0, arrived, 1):
         at = tl.load(slots + own + number)
         share = tl.load(factors + 1 + number)
         is_hit, added = _decode(scale, codes, at, share, rows, shape)
@@ -304,8 +305,8 @@ def advance(
         largest = tl.zeros((_ROWS, _COLUMNS), tl.float32)
         first = _search(bounds, 1, tensors, band_start)
         last = _search(bounds, 1, tensors, band_stop - 1)
-        # Triton 3.4 and 3.5 crash if a `for` loop starts at the result of a `while` loop.
-        for later in range(last - first + 1):
+        # Triton 3.5 crashes if a `for` loop starts at the result of a `while` loop.
+        for later in range(0, last - first + 1, 1):
             tensor = first + later
             row = addresses + tensor * tables.ADDRESS_COLUMNS
             own_numbers = numbers + tensor * tables.NUMBER_COLUMNS
@@ -395,7 +396,7 @@ def reduce(
             rows = first_row + tl.arange(0, _ROWS)[:, None]
             place = rows * _COLUMNS + tl.arange(0, _COLUMNS)[None, :]
             values = tl.load(memory + place, place < band_stop, 0.0)
-            for sender in range(senders):
+            for sender in range(0, senders, 1):
                 at = sender * blocks + block
                 codes = all_codes + at * _COLUMNS
                 share = tl.load(shares + sender)
