@@ -17,7 +17,8 @@ MORE_HOSTS = "aa", "aab", "abc", "abab", "abcc"
 HOSTS = ["ab", *(pytest.param(one, marks=pytest.mark.slow) for one in MORE_HOSTS)]
 USUAL_LINES = (
     ".*(gradients .*qsgd:bits|qsgd has no effect on DDP.* plain DDP|hosts through the master port"
-    f")|{ABOUT_GAIN}"
+    # On a busy machine, one host may start much later than the other.
+    f")|waiting for the (first host|other hosts to connect)|{ABOUT_GAIN}"
 )
 
 

@@ -59,8 +59,6 @@ def _plain(module, **options):
     fully_shard.__wrapped__(module, **options)
     if options.get("dp_mesh_dims"):  # Torch may join some dimensions of the mesh.
         sharding.meshes.update(map(mesh_of_tensor, module.parameters()))
-    if torch.__version__ < "2.9":  # Its gloo would sum the gradients.
-        (module[0] if isinstance(module, list) else module).set_force_sum_reduction_for_comms(True)
     return module
 
 
