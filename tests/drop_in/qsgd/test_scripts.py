@@ -57,6 +57,7 @@ def test_habits_through_a_tunnel(cli):
 
 @pytest.mark.slow
 @pytest.mark.cold
+@pytest.mark.skipif(torch.__version__ < "2.10", reason="torch.compile needs PyTorch 2.10")
 def test_a_compiled_wrapper(cli):
     assert unusual_lines(run(cli, "ab", HABITS, 0, "compiled")) == []
 

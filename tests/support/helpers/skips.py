@@ -21,6 +21,7 @@ EXPECTED = {
     ".venv-lowest": {
         "`make test-newest` installs spmd_types": "spmd_types needs the newest PyTorch.",
         "an older torch lacks some of the features that we patch": "The test needs PyTorch 2.13.",
+        "torch.compile needs PyTorch 2.10": "PyTorch 2.9 cannot compile on Python 3.14.",
     },
 }
 """For each virtual environment, the messages of its expected skips and why they are acceptable."""

@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 import operator
 import os
-import re
 import sys
 import traceback
 from collections.abc import Callable, Iterator
@@ -36,8 +35,6 @@ for module, new, old in (
     if not hasattr(module, new):
         setattr(module, new, getattr(module, old))
 
-# Gloo fails these in torch 2.8, also without Arignote. `missing_worker` changes a group's timeout.
-NOT_IN_OLD_GLOO = "broadcast complex|reduce_scatter (PRODUCT|MIN|MAX)|inputs_in_gaps|missing_worker"
 FLOATS = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 INTEGERS = (torch.int8, torch.uint8, torch.int32, torch.int64)
 COMPLEX = (torch.complex64, torch.complex128)
@@ -638,13 +635,12 @@ def main(backend: str, part: str = "") -> None:
     rank, size = dist.get_rank(), dist.get_world_size()
     assert dist.get_backend() == backend
     others = dist.new_group(list(range(1, size)))
-    is_old_gloo = backend == "gloo" and torch.__version__ < "2.9"
     failed = 0
     for where, group in (("all", dist.group.WORLD), ("group", others)):
         if group == dist.GroupMember.NON_GROUP_MEMBER:
             continue
         for name, function in BEHAVIORS.items():
-            if part not in name or (is_old_gloo and re.match(NOT_IN_OLD_GLOO, name)):
+            if part not in name:
                 continue
             try:
                 function(Members(group))
