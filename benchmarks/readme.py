@@ -31,12 +31,15 @@ def speedup_table(links: figures.Results, fine_tuning: dict[str, Result]) -> str
     mbit = f"{plan.whole_run(plan.AUTO, 0).mbit:g}", same_job.RATE.removesuffix("mbit")
     gpt = f"[training a small GPT](docs/benchmarks/across-hosts.md), {mbit[0]} Mbit/s"
     distilgpt2 = f"[fine-tuning distilgpt2](docs/benchmarks/same-job.md), {mbit[1]} Mbit/s"
+    staying = "the same GPT, in [a script that cannot switch to `trickle`](#limitations)"
+    peers = [on_gpt(method) for method in (plan.DDP, plan.FP16, plan.TUNED)]
     others = f"{on_distilgpt2('ddp')} (calculated)", on_distilgpt2("fp16"), "not measured"
     methods = "plain DDP", "DDP with fp16 gradients", "DDP with tuned PowerSGD", "Arignote"
     return markdown_table(
         ["job and bandwidth", *methods],
         [
-            [gpt, *map(on_gpt, (plan.DDP, plan.FP16, plan.TUNED)), f"**{on_gpt(plan.AUTO)}**"],
+            [gpt, *peers, f"**{on_gpt(plan.AUTO)}**"],
+            [staying, *["as above"] * len(peers), f"**{on_gpt(plan.STAYING)}**"],
             [distilgpt2, *others, f"**{on_distilgpt2('auto')}**"],
         ],
     )

@@ -44,7 +44,7 @@ from arignote.base.topology import processor_name
 
 HERE = Path(__file__).resolve()
 RESULTS = HERE.parents[1] / "docs/benchmarks/same-job.jsonl"
-RATE, STEPS, ACCUMULATION = "200mbit", 20, 8
+RATE, STEPS, ACCUMULATION = "130mbit", 20, 8
 """On the measured machine, this bandwidth gives a communication-to-computation ratio of about 4."""
 DDP_STEPS = 4
 """Plain DDP is so slow that its time is extrapolated from this many steps."""

@@ -46,7 +46,7 @@ CONSTANT_GPT = replace(GPT, steps=330, decays=False)
 BRIEF_GPT = replace(GPT, steps=60)
 """A short run from scratch, in which a delay of a few steps is a larger part of the training."""
 TIMED_GPT = replace(GPT, step_seconds=0.21)
-"""The task of the throughput runs. On another machine, set this step time and `WHOLE_GPT`'s to the
+"""The task of all runs whose speed is compared. On another machine, set this step time to the
 result of `sizes/gpt`, which keeps R the same."""
 
 SEEDS = (0, 1, 2)
@@ -87,9 +87,8 @@ IN_TURNS = "turns"
 CURVE_METHODS = (HALF, COPY, *OF_TORCH, *RULE_OF)
 """Speedups are relative to `HALF`, which trains on one host while the other host is idle."""
 
-WHOLE_GPT = replace(GPT, steps=330, step_seconds=0.13)
-"""The task of the end-to-end runs, with the step time of the machine that measured them."""
-SMALL_BATCH_GPT = replace(WHOLE_GPT, steps=GPT.steps, batch=GPT.batch // 2)
+WHOLE_GPT = replace(TIMED_GPT, steps=330)
+SMALL_BATCH_GPT = replace(TIMED_GPT, batch=GPT.batch // 2)
 """With this task, two hosts take the same steps that `HALF` takes with `WHOLE_GPT`."""
 WHOLE_RATIO = 4
 """The R of the end-to-end runs. On a slower link, DDP's runs would take hours."""

@@ -180,6 +180,9 @@ def play(netlab, page, *, is_timed):
     """Run the commands of a page, and return what each has printed, as the page would show it."""
     scene, text = SCENES[page], (ROOT / page).read_text()
     commands = [command for command, _ in commands_in(text)]
+    if not is_timed:
+        # A test needs only the messages, so it shortens the examples that train for minutes.
+        commands = [re.sub(r"--max_steps \d{4,}", "--max_steps 300", one) for one in commands]
     netlab.environment["PATH"] = f"{sys.prefix}/bin:{netlab.environment['PATH']}"
     if scene.hosts:
         files = dict(_FILE.findall(text))
