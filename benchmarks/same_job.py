@@ -45,7 +45,7 @@ from arignote.base.topology import processor_name
 HERE = Path(__file__).resolve()
 RESULTS = HERE.parents[1] / "docs/benchmarks/same-job.jsonl"
 RATE, STEPS, ACCUMULATION = "130mbit", 20, 8
-"""On the measured machine, this bandwidth gives a communication-to-computation ratio of about 4."""
+"""At this bandwidth, sending the fp32 gradients takes 20 s."""
 DDP_STEPS = 4
 """Plain DDP is so slow that its time is extrapolated from this many steps."""
 TITLES = {
@@ -56,8 +56,8 @@ TITLES = {
     "ddp": "DDP (calculated)",
 }
 PLAN = (
-    *("limit/1", "auto/1", "alone/1", "fp16/1"),
-    *("alone/2", "auto/2", "limit/2", "fp16/2"),
+    *("limit/1", "auto/1", "alone/1"),
+    *("limit/2", "auto/2", "alone/2"),
     *("fp16/3", "limit/3", "auto/3", "alone/3", "ddp/3"),
 )
 """Each run is compared with the single machine and the no-communication baseline of its round."""
