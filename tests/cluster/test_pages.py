@@ -46,7 +46,7 @@ def test_clusters(user: Any) -> None:
 
 
 def test_resize(user: Any, wait_until: Any) -> None:
-    user.environment["STEP_SECONDS"] = "0.1"
+    user.environment |= {"STEP_SECONDS": "0.1", "ARIGNOTE_CONNECT": "direct"}
     events = user.folder / "runs/mine/events.jsonl"
     train = f"{NAMES['arignote ']} train net.py:Net -n 2 --epochs 1000 --out runs/mine"
     with ThreadPoolExecutor() as pool:

@@ -43,7 +43,7 @@ model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1, bias=Fal
 torch.nn.init.zeros_(model.module.weight)
 model(torch.tensor([[1.0 + 2 * dist.get_rank()]])).sum().backward()
 torch.optim.SGD(model.parameters(), lr=1).step()
-print("the weight is", model.module.weight.item())
+print(f"the weight is {model.module.weight.item()}")
 """
 
 
