@@ -41,8 +41,8 @@ def train(**place):
     if "listeners" in HABITS:
         subprocess.run(["ss", "-Hltn"], check=True)
     while "endless" in HABITS or ("grows" in HABITS and size < 3):
-        Path(f"training-{size}").touch()
         dist.barrier()
+        Path(f"training-{size}").touch()
         time.sleep(0.1)
     weights = [None] * size
     dist.all_gather_object(weights, model.module.weight.tolist(), dist.new_group())
