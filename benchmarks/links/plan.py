@@ -91,7 +91,7 @@ WHOLE_GPT = replace(TIMED_GPT, steps=330)
 SMALL_BATCH_GPT = replace(TIMED_GPT, batch=GPT.batch // 2)
 """With this task, two hosts take the same steps that `HALF` takes with `WHOLE_GPT`."""
 WHOLE_RATIO = 4
-"""The R of the end-to-end runs. On a slower link, DDP's runs would take hours."""
+"""The nominal R of the end-to-end runs. On a slower link, DDP's runs would take hours."""
 CHECKPOINT_STEPS = 10
 """This divides the steps, so that the last checkpoint has the final weights."""
 LOSS_TOLERANCE = 0.01
@@ -105,16 +105,14 @@ CANDIDATES = {
 TUNED = "powersgd:rank=16,warm_up=2"
 """The winner of the trial."""
 TRIAL_GPT, TRIAL_RATIO = replace(GPT, steps=330), 3
-"""The trial ran on a slower machine, where these settings also gave an R of about 4."""
+"""The trial ran on another machine, where these settings gave an R of about 4."""
 
 RACE_GPT, RACE_RATIO = replace(GPT, steps=330, step_seconds=0.22), 25
 """In the part `race`, all methods use the optimizer class of `STAYING`. This part was measured on
 another machine than `TIMED_GPT`."""
 RELEASE, RELEASE_COMMIT = "0.12.0", "0.12.0-0-g2162e22e"
 """The method that runs `auto` from the last release without low-rank gradients."""
-RACE_CANDIDATES = {
-    f"{POWERSGD}:rank={rank}": (rank, steps) for rank, steps in ((4, 495), (8, 412), (16, 330))
-}
+RACE_CANDIDATES = {f"{POWERSGD}:rank={rank}": (rank, steps) for rank, steps in ((4, 495), (8, 412))}
 """The PowerSGD ranks to try at `RACE_RATIO`. A lower rank gets more steps to reach the target."""
 
 PARTS = "sizes", "curve", "whole", "trial", "race", "loss"
@@ -215,8 +213,7 @@ def runs() -> list[Run]:
         found += [whole_run(method, seed) for method in (DDP, FP16, TUNED, ONE, AUTO, STAYING)]
         found += small_batch_runs(seed)
     found += [Run(TRIAL, TRIAL_GPT, method, TRIAL_RATIO) for method in CANDIDATES]
-    for seed in SEEDS:
-        found += [race_run(method, seed) for method in (ONE, AUTO, RELEASE, *RACE_CANDIDATES)]
+    found += [race_run(method, SEEDS[0]) for method in (ONE, AUTO, RELEASE, *RACE_CANDIDATES)]
     # The CNN's accuracy is too noisy to be converted into steps.
     shorter = [shorter_run(task) for task in (GPT, CONSTANT_GPT, BRIEF_GPT, DISTILGPT2)]
     return found + [replace(run, seed=seed) for run in (*loss_runs(), *shorter) for seed in SEEDS]

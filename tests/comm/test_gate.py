@@ -289,7 +289,9 @@ os.environ["MASTER_ADDR"] = "first"
 if rank:
     with pytest.raises(UserError, match="RPC opens its own .*ARIGNOTE_CONNECT=direct"):
         rpc.init_rpc("worker", rank=rank, world_size=2)
-for one in (one for one in psutil.net_connections("tcp") if one.pid == os.getpid()):
+own = [one for one in psutil.net_connections("tcp") if one.pid == os.getpid()]
+assert own
+for one in own:
     assert one.laddr.ip.removeprefix("::ffff:").startswith("127."), one
     if one.status == "LISTEN":
         with pytest.raises(TimeoutError):

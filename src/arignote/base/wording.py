@@ -385,8 +385,9 @@ SAME_COLLECTIVES = "All workers must call the same collectives in the same order
 def call_too_many(rank: int) -> str:
     """Explain that a worker failed because it called a collective after worker `rank` exited."""
     return (
-        f"it called a collective after worker {rank} had exited. {SAME_COLLECTIVES} To evaluate on "
-        "only one worker, call the underlying module instead of the DDP wrapper."
+        f"it called a collective after worker {rank} had exited. {SAME_COLLECTIVES} Worker {rank} "
+        "may have left its training loop early. If only one worker evaluates, it must call the "
+        "underlying module instead of the DDP wrapper."
     )
 
 
