@@ -3,4 +3,5 @@
 import sys
 from importlib import import_module
 
-import_module(f"composed.{sys.argv[1]}").serve(sys.argv[2])
+if __name__ == "__main__":
+    import_module(f"composed.{sys.argv[1]}").serve(sys.argv[2])

@@ -250,7 +250,8 @@ def test_a_schedule_that_lags_after_the_switch_gets_only_a_warning(cli):
 def test_a_habit_that_begins_later_gets_a_message_that_names_qsgd(cli):
     words = {"LateJoin": "join", "LateLBFGS": "LBFGS", "LateLayer": "layer", "LateRates": "step 13"}
     for name, one in run_jobs(cli, "ab", list(words)).items():
-        assert one.codes == ([0, 0] if name == "LateRates" else [2, 2]), f"{name}: {one}"
+        # Only worker 0 compares the learning rates, so worker 1 just loses its peer.
+        assert one.codes == ([2, 1] if name == "LateRates" else [2, 2]), f"{name}: {one}"
         assert re.search(f"(?m)^arignote: .*{words[name]}.*(ARIGNOTE_RULE=|use )qsgd", one.said), (
             one
         )
