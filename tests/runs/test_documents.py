@@ -200,9 +200,11 @@ def unmarked_commands() -> list[str]:
     return list(dict.fromkeys(re.findall(r"^(?:\$ )?arignote ([^#\n]*)", text, re.M)))
 
 
-ELSEWHERE = r"--host|--help|--nnodes|^resize|^submit|/shared|my_transforms|^doctor --train *$"
-"""Commands covered by tests/cluster, tests/netlab, `test_torchvision_and_albumentations` or
-test_doctor_trains.py."""
+ELSEWHERE = (
+    r"--host|--help|--nnodes|^resize|^submit|/shared|my_transforms|^doctor --train *$|runs/reviews"
+)
+"""Commands covered by tests/cluster, tests/netlab, `test_torchvision_and_albumentations`,
+test_doctor_trains.py or test_encodings.py."""
 
 
 @pytest.mark.slow

@@ -57,6 +57,6 @@ def test_each_refusal_names_its_feature_on_all_workers(cli):
 def test_a_refusal_names_no_rule_if_none_was_given(cli):
     call = "torch.distributed.init_process_group('gloo', rank=0, world_size=1)"
     (cli.folder / "train.py").write_text(f"import torch\n{call}")
-    said = cli("run", "-n", "2", "--set", "launch.launcher=ssh", "train.py", code=2).err
+    said = run_workers(cli, 2, "train.py", code=2, ARIGNOTE_CONNECT="one-port")[0].stderr
     assert "cannot connect the workers because the script uses world_size=1 when" in said
     assert "--rule" not in said and "Traceback" not in said
