@@ -289,9 +289,9 @@ os.environ["MASTER_ADDR"] = "first"
 if rank:
     with pytest.raises(UserError, match="RPC opens its own .*ARIGNOTE_CONNECT=direct"):
         rpc.init_rpc("worker", rank=rank, world_size=2)
-own = [one for one in psutil.net_connections("tcp") if one.pid == os.getpid()]
-assert own
-for one in own:
+sockets = [one for one in psutil.net_connections("tcp") if one.pid == os.getpid()]
+assert sockets
+for one in sockets:
     assert one.laddr.ip.removeprefix("::ffff:").startswith("127."), one
     if one.status == "LISTEN":
         with pytest.raises(TimeoutError):
