@@ -117,9 +117,7 @@ dist.destroy_process_group()
 def test_an_early_stop_of_one_worker_is_named_after_the_error_of_the_backend(hosts, way):
     (hosts.project / "stops.py").write_text(STOPS_ALONE)
     output = hosts.run("--rule qsgd:bits=8 stops.py", way=way, code=1)
-    # On a busy machine, the launcher may have to name the cause instead of the worker.
-    causes = "has probably left its training loop|a collective after worker 0 had exited"
-    assert re.search(causes, output.splitlines()[-1]), output
+    assert "left its training loop early" in output.splitlines()[-1], output
 
 
 PRINTS_TIMEOUTS = """

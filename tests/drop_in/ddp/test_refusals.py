@@ -10,7 +10,7 @@ import re
 from pathlib import Path
 
 import pytest
-from torch_launch import TORCHRUN, free_port, run_launcher, run_workers
+from torch_launch import run_workers
 
 SCRIPT = Path(__file__).parent / "user_scripts/refused.py"
 FEATURES = {
@@ -57,8 +57,7 @@ def test_each_refusal_names_its_feature_on_all_workers(cli):
 def test_a_refusal_names_no_rule_if_none_was_given(cli):
     call = "torch.distributed.init_process_group('gloo', rank=0, world_size=1)"
     (cli.folder / "train.py").write_text(f"import torch\n{call}")
-    command = *TORCHRUN, "--nproc-per-node=2", f"--master-port={free_port()}", "train.py"
-    errors = run_launcher(cli, *command, code=1, ARIGNOTE_CONNECT="one-port").stderr
-    said = re.search("arignote: error: .*", errors)[0]
+    ended = run_workers(cli, 2, "train.py", code=2, ARIGNOTE_CONNECT="one-port")
+    said = ended[0].stderr
     assert "cannot connect the workers because the script uses world_size=1 when" in said
-    assert "--rule" not in said and "ARIGNOTE_RULE" not in said
+    assert "--rule" not in said and "Traceback" not in said
