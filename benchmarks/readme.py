@@ -38,9 +38,9 @@ def speedup_table(links: figures.Results, fine_tuning: dict[str, Result]) -> str
     return markdown_table(
         ["job and bandwidth", *methods],
         [
-            [gpt, *peers, f"**{on_gpt(plan.AUTO)}**"],
-            [staying, *["as above"] * len(peers), f"**{on_gpt(plan.STAYING)}**"],
-            [distilgpt2, *others, f"**{on_distilgpt2('auto')}**"],
+            [gpt, *peers, on_gpt(plan.AUTO)],
+            [staying, *["as above"] * len(peers), on_gpt(plan.STAYING)],
+            [distilgpt2, *others, on_distilgpt2("auto")],
         ],
     )
 

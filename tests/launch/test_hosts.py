@@ -120,6 +120,9 @@ def test_unreadable_hostfiles(tmp_path):
     (tmp_path / "bytes").write_bytes(b"\xff")
     with pytest.raises(UserError, match=r"invalid entry .* on line 1 of .*bytes'"):
         read_hostfile(tmp_path / "bytes")
+    (tmp_path / "wide").write_text("a\n", "utf-16")
+    with pytest.raises(UserError, match=r"wide': Not a UTF-8 text file\. Save it as UTF-8$"):
+        read_hostfile(tmp_path / "wide")
 
 
 @pytest.mark.parametrize(

@@ -183,7 +183,7 @@ def read_toml(path: Path) -> Layer:
     except FileNotFoundError:
         raise UserError(f"cannot find the config file {str(path)!r}") from None
     except OSError as error:
-        raise UserError(f"cannot read the config file {str(path)!r}: {error}") from None
+        raise UserError(f"cannot read the config file {str(path)!r}: {error.strerror}") from None
     except UnicodeDecodeError as error:
         line = error.object[: error.start].count(b"\n") + 1
         raise UserError(

@@ -101,7 +101,7 @@ def read_hostfile(path: Path) -> list[Host]:
         # Comments may use any encoding. Non-ASCII characters elsewhere are rejected below.
         text = read_text(Path(user_path(str(path))), errors="replace")
     except OSError as error:
-        raise UserError(f"cannot read the hostfile {str(path)!r}: {error}") from None
+        raise UserError(f"cannot read the hostfile {str(path)!r}: {error.strerror}") from None
     text = _COMMENT.sub(lambda comment: re.sub(r"[^\r\n]+", " ", comment[0]), text)
     found: list[Host] = []
     excluded: set[str] = set()
