@@ -123,10 +123,11 @@ def count_models(engine):
 
 def check_learned(engine):
     """The loss starts at about 2, where it would stay on the other host's features."""
-    with torch.no_grad():
-        loss = loss_of(engine, 1000, 1 - own_half()).item()
+    # Evaluate a copy, because an evaluation of the engine would average the hosts' weights.
+    weights, copy = weights_of(engine.module), network()
+    torch.nn.utils.vector_to_parameters(weights, copy.parameters())
+    loss = loss_of(copy, 1000, 1 - own_half()).item()
     assert loss < 0.3, loss
-    weights = weights_of(engine.module)
     if engine.zero_round_robin_gradients():
         # DeepSpeed's `safe_get_full_fp32_param` returns the wrong elements with this setting.
         engine.optimizer.update_lp_params()
