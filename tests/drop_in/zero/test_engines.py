@@ -81,10 +81,18 @@ def test_half_precisions_and_an_overflow_on_one_host(cli, version):
         *stages("train,dtype=fp16,overflow"),
         *stages("train,dtype=fp16,overflow,offload", "123"),
         *stages("train,dtype=bf16"),
-        *stages("train,dtype=bf16,wide", "123"),
+        *stages("train,dtype=bf16,wide", "23" if version == "oldest" else "123"),
         *stages("train,dtype=bf16,offload", "23"),
+        "train,stage=1,dtype=bf16,wide,immediate",
     ]
     compare(cli, "aabb", cases, within=0.1, distance=relative, version=version)
+
+
+@slow
+@has_old
+def test_a_deepspeed_that_does_not_average_the_last_micro_batch_is_refused(cli):
+    _, said = run(cli, "ab", "auto", ["train,stage=1,dtype=bf16,wide"], version="oldest", code=1)
+    assert re.search("fp32 gradient accumulation.* Upgrade to DeepSpeed 0.19", one_error(said))
 
 
 @slow
@@ -199,12 +207,11 @@ def test_unequal_hosts_only_train_without_zero(cli):
 
 @slow
 @has_old
-def test_unequal_hosts_save_all_master_weights_of_stage_0(cli):
-    """DeepSpeed 0.17 partitions them under bf16, and we leave that to all workers."""
+def test_unequal_hosts_resume_the_master_weights_of_stage_0(cli):
     case = "resumes,stage=0,dtype=bf16,steps={}"
     cases = [case.format("2,save=two"), case.format("4,load=two"), case.format(4)]
     _, resumed, straight = run(cli, "aab", EXACT, cases, version="oldest")[0].values()
-    assert (cli.folder / "two/writers").read_text() == "www"
+    assert (cli.folder / "two/writers").read_text() == "w--"
     assert torch.equal(resumed["weights"], straight["weights"])
 
 

@@ -141,6 +141,12 @@ def unsupported_optimizer(name: str) -> str:
     return "DeepSpeed with Muon" if "muon" in name.lower() else ""
 
 
+def misses_last_micro_batch(optimizer: Any) -> bool:
+    """Return whether DeepSpeed reduces the gradients before it has added the last micro-batch."""
+    is_affected = _release(deepspeed.version()) < (0, 19)
+    return is_affected and deepspeed.accumulates_after_backward(optimizer)
+
+
 def is_listed(key: str) -> bool:
     """Return whether a top-level config key is listed as either supported or unsupported."""
     return any(key in keys.split() for keys in (_SUPPORTED, *_UNSUPPORTED.values()))

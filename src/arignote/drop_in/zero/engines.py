@@ -92,8 +92,7 @@ def build(original: Callable[..., None], engine: Any, /, *arguments: Any, **opti
     # Without our launcher, a host may have no other way to get the files.
     keeps_own_files = engine.use_node_local_storage() and not has_our_launcher()
     if 0 not in hosts.grid().own and not keeps_own_files:
-        # If worker counts differ by host, stage 0 may partition master weights over all workers.
-        deepspeed.save_no_copies(engine, has_own_partition=not is_within)
+        deepspeed.save_no_copies(engine)
 
 
 def train(original: Callable[..., Any], engine: Any, /, *arguments: Any, **options: Any) -> Any:
@@ -175,6 +174,13 @@ def _serve(engine: Any) -> None:
         feature = feature or f"DeepSpeed {deepspeed.version()} with {name}"
     if feature:
         _obstacles[engine] = Obstacle(feature, "")
+        return
+    if compatibility.misses_last_micro_batch(engine.optimizer):
+        _obstacles[engine] = Obstacle(
+            f"DeepSpeed {deepspeed.version()} with ZeRO-1, bf16 and fp32 gradient accumulation",
+            "With these settings, DeepSpeed does not average the gradients of each step's last "
+            "micro-batch, even without Arignote. Upgrade to DeepSpeed 0.19 or later.",
+        )
         return
     if _trickle() and (feature := unsupported_feature(engine)):
         advice = f"Use {rule_option(rule_names.AUTO_RULE)} instead."

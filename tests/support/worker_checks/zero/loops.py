@@ -51,7 +51,9 @@ def network(width=37):
     return nn.Sequential(*layers, nn.Linear(width + 2, 5), nn.Linear(5, 1))
 
 
-def config_for(stage, *, offload=False, parameters=False, dtype="", wide=False, **zero):
+def config_for(
+    stage, *, offload=False, parameters=False, dtype="", wide=False, immediate=False, **zero
+):
     zero |= {"stage": stage, "reduce_bucket_size": 5000, "allgather_bucket_size": 5000}
     if stage == 3:
         zero |= {"stage3_param_persistence_threshold": 10, "sub_group_size": 1000}
@@ -70,6 +72,8 @@ def config_for(stage, *, offload=False, parameters=False, dtype="", wide=False, 
     if dtype:
         scaling = {"initial_scale_power": 8, "hysteresis": 1} if dtype == "fp16" else {}
         config[dtype] = {"enabled": True, **scaling}
+    if immediate:
+        config["bf16"]["immediate_grad_update"] = True
     return config | ({"data_types": {"grad_accum_dtype": "fp32"}} if wide else {})
 
 
