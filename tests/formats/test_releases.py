@@ -37,6 +37,7 @@ ALL += [(v, n) for v in OF_FORMAT_3[3:] for n in ("trickle-slices", "shares", "t
 ALL += [(v, "trickle-bands") for v in OF_FORMAT_3[4:]]
 ALL += [(v, "drop-last") for v in OF_FORMAT_3[9:]]
 ALL += [(v, "trickle-host") for v in OF_FORMAT_3[10:]]
+ALL += [(v, "table") for v in OF_FORMAT_3[12:]]
 VERSIONS = pytest.mark.parametrize(
     "version", [1, 2, *(pytest.param(v, marks=pytest.mark.slow) for v in OF_FORMAT_3)]
 )

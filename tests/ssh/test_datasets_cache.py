@@ -48,6 +48,19 @@ def test_a_cache_that_the_hosts_share_is_left_alone(site):
     assert site.files() == {"0": "2 1 1", "1": "1 1 1"}
 
 
+def test_the_ledger_of_0_13_0_is_read(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    for folder in ("json/default/0.0.0/ab", "arignote/datasets"):
+        (tmp_path / folder).mkdir(parents=True)
+    (table := tmp_path / "json/default/0.0.0/ab/cache-ours.arrow").touch()
+    os.utime(table, ns=(0, 10**18))
+    (tmp_path / "arignote/datasets/from-launcher.jsonl").write_text(f'["{table}", {10**18}, 5]\n')
+    drop_outdated("launcher", 7, {"all": 5}, [])
+    assert table.exists()
+    drop_outdated("launcher", 7, {"all": 6}, [])
+    assert not table.exists()
+
+
 def test_only_our_unchanged_results_are_deleted(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     ((name, setup),) = drop_outdated("launcher", 1, {"all": 0}, []).items()

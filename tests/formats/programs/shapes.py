@@ -46,6 +46,14 @@ class Bottleneck(Model):
         return layers(len(self.dataset.classes), len(self.dataset.classes))
 
 
+class Words(Model):
+    """Its result depends on which rows of a table are held out."""
+
+    def build(self):
+        words = nn.EmbeddingBag(len(self.dataset.vocabulary), 4)
+        return nn.Sequential(words, nn.Linear(4, len(self.dataset.classes)))
+
+
 class ByLoss(Bottleneck):
     best_by = "loss"
 

@@ -21,6 +21,7 @@ COMMITS = {
     "3-0.10.0": "64c900c2",
     "3-0.11.0": "0806e4c4",
     "3-0.12.0": "8f141868",
+    "3-0.13.0": "511ad40c",
 }
 """The commit that wrote each archive. The key 3 is a prerelease version of format 3."""
 NEWEST = list(COMMITS)[-1]
@@ -75,6 +76,10 @@ ADDED["3-0.11.0"] = ADDED["3-0.10.0"] | {
     "trickle-host": {"run.rule": "trickle:one_in=5,delay=2,state=host", **_ADAMW},
 }
 ADDED["3-0.12.0"] = ADDED["3-0.11.0"]
+ADDED["3-0.13.0"] = ADDED["3-0.12.0"] | {
+    # The third version of the table reader holds out part of each class.
+    "table": {"run.model": "shapes.py:Words", "run.data": "hf:table.csv,validation=0.2"},
+}
 
 
 class DeepSpeedRuns(NamedTuple):
