@@ -229,8 +229,9 @@ def _read_nodefile(file: Path, variable: str) -> tuple[Host, ...]:
     try:
         names = read_text(file).split()
     except (OSError, UnicodeDecodeError) as error:
+        reason = error.strerror if isinstance(error, OSError) else "Not a UTF-8 text file"
         raise UserError(
-            f"cannot read the node file {str(file)!r} that {variable} points to: {error}"
+            f"cannot read the node file {str(file)!r} that {variable} points to: {reason}"
         ) from None
     if not names:
         raise UserError(
