@@ -25,7 +25,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
-      # A runner's disk may not hold two CUDA builds of torch in addition to these.
+      # A runner's disk may not hold the CUDA build of torch in addition to these.
       - run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       # Only root can emulate hosts.
       - run: sudo env "PATH=$PATH" .ci/run

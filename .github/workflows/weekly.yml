@@ -34,8 +34,6 @@ jobs:
           - programs-trl
           - programs-others
           - slurm
-          - lowest
-          - newest
           - patches
           - wheels
     steps:

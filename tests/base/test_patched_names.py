@@ -1,4 +1,4 @@
-"""Each name that we replace still exists, also in `make test-newest LIST=patches`."""
+"""Each name that we replace still exists."""
 
 import json
 import os

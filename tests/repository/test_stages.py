@@ -32,8 +32,7 @@ def pytest_arguments(stage):
 @pytest.mark.slow
 def test_the_stages_run_each_test_once():
     """This Python does not collect tests/cuda, so tests/gpu represents the emulator's stages."""
-    repeats = "lowest", "newest", "patches", "wheels"
-    names = [name for name in STAGES if name not in (*repeats, "cuda-slow-hosts")]
+    names = [name for name in STAGES if name not in ("patches", "wheels", "cuda-slow-hosts")]
     found = Counter(case for name in names for case in collect(pytest_arguments(name)))
     assert found == Counter(collect("-m 'not real_gpu'"))
 

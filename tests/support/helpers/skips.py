@@ -5,32 +5,22 @@ a tool or a permission.
 """
 
 import os
-import sys
-from pathlib import Path
 
 import pytest
 
 VARIABLE = "TESTS_FORBID_SKIPS"
 EXPECTED = {
-    ".venv": {
-        "`make test-newest` installs spmd_types": "spmd_types needs the newest PyTorch.",
-        # The release tests still need the history, because their other skip messages differ.
-        "needs the history of this repository": "CI may run in a shallow clone.",
-        "needs /usr/bin/python3.14": "Debian 13 and Ubuntu 24.04 have only older versions.",
-    },
-    ".venv-lowest": {
-        "`make test-newest` installs spmd_types": "spmd_types needs the newest PyTorch.",
-        "an older torch lacks some of the features that we patch": "The test needs PyTorch 2.13.",
-        "torch.compile needs PyTorch 2.10": "PyTorch 2.9 cannot compile on Python 3.14.",
-    },
+    # The release tests still need the history, because their other skip messages differ.
+    "needs the history of this repository": "CI may run in a shallow clone.",
+    "needs /usr/bin/python3.15": "Debian 13 and Ubuntu 24.04 have only older versions.",
 }
-"""For each virtual environment, the messages of its expected skips and why they are acceptable."""
+"""The messages of the expected skips, and why they are acceptable."""
 
 
 def _fail_if_unexpected(report):
     if report.skipped and os.environ.get(VARIABLE):
         message = report.longrepr[2].removeprefix("Skipped: ")
-        if message not in EXPECTED.get(Path(sys.prefix).name, ()):
+        if message not in EXPECTED:
             report.outcome = "failed"
             report.longrepr = (
                 f"unexpected skip: {message}\n{VARIABLE} is set, so provide what the test needs, "

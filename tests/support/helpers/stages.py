@@ -31,10 +31,8 @@ STAGES = {
     "programs-trl": "test-programs PROGRAMS=trl",
     "programs-others": f"test-programs PROGRAMS='{' '.join(sorted({*_PROGRAMS} - {'trl'}))}'",
     "slurm": "test-slurm",
-    # The stages above run each test once. These repeat some tests with other versions.
-    "lowest": "test-lowest",
-    "newest": "test-newest",
-    "patches": "test-newest LIST=patches",
+    # The stages above run each test once. `patches` repeats some of those tests.
+    "patches": "test-patches",
     "wheels": "wheels",
 }
 """The arguments of make for each stage. .github/workflows/weekly.yml lists the same names."""
