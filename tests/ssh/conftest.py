@@ -4,14 +4,36 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import subprocess
 import sys
+import sysconfig
 from contextlib import suppress
 from pathlib import Path
 
 import psutil
 import pytest
+from warm_start import stub
 
+SOURCE = Path(__file__).resolve().parents[2] / "src"
+START = """
+import gc, os, sys
+gc.set_threshold(10_000)
+if sys.prefix == {prefix!r}:
+    if {source!r} not in sys.path and {packages!r} in sys.path:
+        sys.path.insert(sys.path.index({packages!r}), {source!r})
+    is_launcher = sys.orig_argv[1:3] == ["-m", "arignote"]
+    is_agent = sys.orig_argv[-1].endswith("host.agent import main; main()")
+    if {pool!r} and (is_launcher or is_agent) and "ARIGNOTE_CONTROL" not in os.environ:
+        sys.path.append({pool!r})
+        from warm_start import stub
+        sys.path.pop()
+        stub.hand_over_without_torch({pool!r}, "agent" if is_agent else "launcher")
+"""
+"""Selects this clone's source, and forks the launcher and the agents from warm processes.
+
+It does not use PYTHONPATH for either, because Arignote forwards and copies those directories.
+"""
 SSH = """
 import os, socket, sys, threading
 options = [one for one in sys.argv[1:] if one.startswith("-")]
@@ -109,15 +131,39 @@ def write(path, text=""):
 """
 
 
+class Launcher(subprocess.Popen):
+    """The process of `arignote run`, which may be a stub for a fork (see `warm_start`)."""
+
+    @property
+    def real_pid(self):
+        """The id of the process that runs the launcher's code."""
+        forks = stub.stubs_by_fork(pool) if (pool := stub.find_pool()) else {}
+        return next((fork for fork, pid in forks.items() if pid == self.pid), self.pid)
+
+    def send_signal(self, number):
+        # A stub cannot forward SIGKILL or SIGSTOP.
+        if (pid := self.real_pid) == self.pid:
+            super().send_signal(number)
+        else:
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+
 class Site:
     """The folder `project`, and the hosts `me@b` and `me@c` with own disks, and `me@shared`."""
 
     def __init__(self, top):
         self.project, self.homes, self.temporary = top / "my 'project'", top / "homes", top / "tmp"
         self.bin = top / "bin"
+        start = START.format(
+            prefix=sys.prefix,
+            packages=sysconfig.get_path("purelib"),
+            source=str(SOURCE),
+            pool=stub.find_pool(),
+        )
         files = {
             "bin/ssh": f"#!{sys.executable} -SI\n{SSH}",
-            "modules/sitecustomize.py": OWN_DISK,
+            "modules/sitecustomize.py": start + OWN_DISK,
             "modules/torch/__init__.py": TORCH,
             "modules/torch/version.py": "__version__ = '2'\ncuda = None\nhip = None",
             "modules/torch/distributed/__init__.py": "class TCPStore:\n def __init__(self): ...",
@@ -156,7 +202,7 @@ class Site:
         counts = [host.partition(":")[2] or 1 for host in hosts.split(",")]
         self.environment["ARIGNOTE_WORKERS"] = str(sum(map(int, counts)))
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        return subprocess.Popen(
+        return Launcher(
             command, cwd=self.project, env=self.environment, text=True, **pipes | streams
         )
 

@@ -103,6 +103,7 @@ def test_a_traceback_of_a_login_script_is_not_ours(site):
     assert "Traceback" not in err and "connection to me@b was lost" in err
 
 
+@pytest.mark.cold  # The imports must also succeed on such a host.
 def test_a_mac_is_refused_as_a_host(site):
     code = "import ctypes, psutil; sys.platform = 'darwin'; ctypes.CDLL = bug"
     site.customize(ON_HOST.format(home="b", process=AGENT, code=code))

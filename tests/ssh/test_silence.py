@@ -209,6 +209,7 @@ write(f"of {rank}"), barrier()
     assert [out.count(f"{rank} line ") for rank in range(2)] == [20_000] * 2
 
 
+@pytest.mark.cold  # A suspended fork would briefly outlive the launcher that kills its stub.
 def test_ctrl_c_ends_a_run_whose_host_is_silent_whatever_the_grace(site):
     script = """
 import psutil
@@ -227,6 +228,7 @@ meet("silent"), rank or print("ready"), time.sleep(3600)
     assert "could not be copied back" in err
 
 
+@pytest.mark.cold
 def test_a_failure_is_named_while_another_host_is_silent(site):
     script = """
 import psutil

@@ -116,7 +116,7 @@ def victims(site, run, fault):
             variables, words = process.environ(), process.cmdline()
             is_far = variables.get("HOME", "").endswith("/b")
             if {
-                "launcher": process.pid == run.pid,
+                "launcher": process.pid == run.real_pid,
                 "worker": "train.py" in words and variables.get("RANK") == "0",
                 "link": is_far and "agent import main" in " ".join(words),
                 "host": is_far,

@@ -110,10 +110,17 @@ if os.path.exists(os.path.expanduser("~/own-disk")) and "agent import main" in s
     os.pread = pread
 """
 """`sitecustomize` code that stalls the remote host's file transfers while `stalled` exists."""
+
+
+def _is_launcher(process, run):
+    # The tests of releases up to 0.13.0 never fork the launcher.
+    return process.pid == getattr(run, "real_pid", run.pid)
+
+
 INTERRUPTIONS = {
     "power-cut": ("localhost,me@b", lambda process, run: True),
     "power-cut-b-first": ("me@b,localhost", lambda process, run: True),
-    "killed-command": ("localhost,me@b", lambda process, run: process.pid == run.pid),
+    "killed-command": ("localhost,me@b", _is_launcher),
     "lost-host": ("localhost,me@b", lambda process, run: process.environ()["HOME"].endswith("/b")),
 }
 """The hosts of a run, and which of its processes are killed."""
@@ -298,6 +305,7 @@ def _write(kind, leave, top):
 
 
 if __name__ == "__main__":
+    sys.path.append(str(Path(__file__).parents[1] / "lean"))  # The fake ssh's file imports from it.
     kinds = {"mirror": _leave_mirror}
     if arignote.__version__ == "0.7.0":
         kinds["placeholders"] = _leave_placeholders

@@ -12,6 +12,10 @@ calls `stub.hand_over`:
     program.py  The fork takes the stub's place, also as an unlike host's guest, and runs the
                 program.
 
+The `site` fixture of `tests/ssh` has no real torch. Its launcher and agents are forked from warm
+processes that have imported their part of Arignote, so `site.customize` runs after those imports.
+Its workers always start cold.
+
 A fork differs from a cold start in its process id, its process group, its scheduling policy, and
 two frames at the bottom of its stack. A signal to the stub's group reaches the fork but not its
 children, and SIGSTOP only stops the stub. DDP does not import the compiler (`sitecustomize.py`).

@@ -19,7 +19,7 @@ from pathlib import Path
 from warm_start.stub import MESSAGE_BYTES, SOCKET, confinement, rights
 
 _LEAN = str(Path(__file__).parents[1])
-_WARM = "from warm_start import program, warm; program.run(warm.serve({}))"
+_WARM = "from warm_start import program, warm; program.run(warm.serve({!r}, {}))"
 PLAIN_STARTS = 2
 """Preload the frameworks only after more than this many programs have asked for them."""
 _MOST_WARM = 24
@@ -67,9 +67,10 @@ def _start_warm(request, folder):
         with open(handle, "wb") as file:
             file.write(request["wrong_clock"])
         variables["LD_PRELOAD"] = f"{library} {variables.get('LD_PRELOAD', '')}"
+    code = _WARM.format(request["role"], bool(request["framework_variables"]))
     with theirs:
         process = subprocess.Popen(
-            [sys.executable, "-c", _WARM.format(bool(request["framework_variables"]))],
+            [sys.executable, "-c", code],
             env=variables,
             cwd=_LEAN,
             stdin=theirs,
@@ -100,7 +101,7 @@ def _serve(listener, folder, warm):
             # Forks of one process have the same hashes and addresses. That would hide an order of
             # a set on which workers disagree, so neighbors come from different processes.
             key = frozenset(variables.items()), threads, request["has_odd_rank"]
-            key += (request["wrong_clock"],)
+            key += request["wrong_clock"], request["role"]
             if theirs := request["framework_variables"]:
                 wanted[longer := (*key, frozenset(theirs.items()))] += 1
                 if wanted[longer] > PLAIN_STARTS:

@@ -100,8 +100,9 @@ def take_place(request):
     # process would spend 0.4 s on unregistering torch's operators.
     _LIBC.on_exit(_LIBC._exit, None)
     # Python and Numba seed their generators anew after a fork by themselves.
-    sys.modules["numpy"].random.seed()
-    sys.modules["torch"].default_generator.seed()
+    if request["role"] == "torch":
+        sys.modules["numpy"].random.seed()
+        sys.modules["torch"].default_generator.seed()
     sys.meta_path[:0] = [_Hidden(name) for name in _HIDDEN if name in sys.modules]
 
 

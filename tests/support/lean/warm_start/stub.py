@@ -58,15 +58,26 @@ def hand_over():
         show_forks(sys.modules["psutil"], pool)
     else:
         sys.meta_path.insert(0, _ShowForks(pool))
-    if is_warm or not (program := _program_to_fork()):
-        return
+    if not is_warm and (program := _program_to_fork()):
+        _hand_over(pool, "torch", program)
+
+
+def hand_over_without_torch(pool, role):
+    """Like `hand_over`, for the "launcher" or an "agent" of a run over the fake ssh."""
+    if not is_warm and not any(map(os.isatty, range(3))):
+        _hand_over(pool, role, "")
+
+
+def _hand_over(pool, role, program):
     files = open_files()
     # Signals stay pending until there is a fork.
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as channel:
-        fork = _ask(channel, pool, program, files, blocked)
+        fork = _ask(channel, pool, role, program, files, blocked)
         if fork is not None:
-            _stand_in(channel, fork, files)
+            if role != "torch":
+                _withdraw(files)
+            _stand_in(channel, fork, files if role == "torch" else [])
     signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
 
@@ -171,7 +182,7 @@ def _import_variables():
     return {name: value for name, value in variables.items() if value != defaults.get(name)}
 
 
-def _describe(pool, program, files, blocked):
+def _describe(pool, role, program, files, blocked):
     import resource
 
     rank = next((os.environ[name] for name in _RANKS if name in os.environ), "0")
@@ -179,6 +190,7 @@ def _describe(pool, program, files, blocked):
     os.umask(umask)
     limits = [value for name, value in vars(resource).items() if name.startswith("RLIMIT_")]
     return {
+        "role": role,
         "import_variables": _import_variables(),
         "writes_bytecode": not sys.dont_write_bytecode,
         "has_odd_rank": rank.endswith(tuple("13579")),
@@ -206,14 +218,14 @@ def _describe(pool, program, files, blocked):
     }
 
 
-def _ask(channel, pool, program, files, blocked):
+def _ask(channel, pool, role, program, files, blocked):
     """Request a fork from the server and return its pidfd, or None on failure."""
     processes = []
     try:
         for pid in (os.getpid(), os.getppid()):
             processes.append(open_process(pid))
         channel.connect(f"{pool}/{SOCKET}")
-        request = marshal.dumps(_describe(pool, program, files, blocked))
+        request = marshal.dumps(_describe(pool, role, program, files, blocked))
         if len(request) > MESSAGE_BYTES or len(processes + files) > MOST_FILES:
             return None
         socket.send_fds(channel, [request], processes + files)
@@ -223,6 +235,20 @@ def _ask(channel, pool, program, files, blocked):
     finally:
         for process in processes:
             os.close(process)
+
+
+def _withdraw(files):
+    """Close all of the stub's files, and erase its environment variables from /proc.
+
+    An agent disconnects by closing a pipe, and it finds other agents by an environment variable.
+    """
+    import ctypes
+
+    for file in files:
+        os.close(file)
+    with open("/proc/self/stat", "rb") as stat:
+        start, end = map(int, stat.read().rpartition(b")")[2].split()[47:49])
+    ctypes.memset(start, 0, end - start)
 
 
 def _stand_in(channel, fork, files):

@@ -1,6 +1,7 @@
 """A "warm" process, which imports torch once and then forks for each request from the pool.
 
-Nothing of Arignote is imported here, so each fork imports it in its own order and environment.
+Nothing of Arignote is imported with torch, so each fork imports it in its own order and
+environment. The warm processes for `tests/ssh` import Arignote's launcher or agent instead.
 """
 
 import gc
@@ -27,6 +28,14 @@ transformers huggingface_hub.hf_api scipy.optimize scipy.signal scipy.stats pand
 jinja2.sandbox fsspec
 """
 """Dependencies of Lightning and the Trainer that keep no references to functions we patch."""
+_OF_LAUNCHER = """
+arignote.cli arignote.config.load arignote.ssh.run arignote.launch_common.recording
+arignote.launch_common.script_rule arignote.launch_common.torchrun email.policy
+cryptography.x509 cryptography.hazmat.primitives.serialization encodings.idna
+cryptography.hazmat.backends.openssl
+"""
+_WITHOUT_TORCH = {"launcher": _OF_LAUNCHER, "agent": "arignote.ssh.host.agent"}
+_SOURCE = Path(__file__).resolve().parents[4] / "src"
 _AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
 
 
@@ -37,10 +46,7 @@ class _Sought(set):
         self.add(name)
 
 
-def _import_libraries(uses_frameworks):
-    sought = _Sought(sys.modules.keys() - {"__main__", "sitecustomize", "warm_start"})
-    sys.meta_path.insert(0, sought)
-    gc.disable()
+def _import_torch(uses_frameworks):
     os.environ[_AUTOLOAD] = "0"
     for name in _LIBRARIES.split():
         import_module(name)
@@ -49,6 +55,23 @@ def _import_libraries(uses_frameworks):
             import_module(name)
     # Numba imports the rest of itself when it first compiles a function.
     import_module("numba").njit(lambda: 0)()
+
+
+def _import_arignote(role):
+    del sys.modules["torch._dynamo"]  # The placeholder from `sitecustomize.py`.
+    sys.path.insert(0, str(_SOURCE))
+    for name in _WITHOUT_TORCH[role].split():
+        import_module(name)
+
+
+def _import_libraries(role, uses_frameworks):
+    sought = _Sought(sys.modules.keys() - {"__main__", "sitecustomize", "warm_start"})
+    sys.meta_path.insert(0, sought)
+    gc.disable()
+    if role == "torch":
+        _import_torch(uses_frameworks)
+    else:
+        _import_arignote(role)
     sys.meta_path.remove(sought)
     # Otherwise a collection in a fork would copy all pages.
     gc.freeze()
@@ -56,12 +79,12 @@ def _import_libraries(uses_frameworks):
     return sought
 
 
-def serve(uses_frameworks):
+def serve(role, uses_frameworks):
     """Fork for each request until the pool closes. Only the forks return, with their request."""
     stub.is_warm = True
     pool = stub.open_process(os.getppid())
     del sys.path[0]
-    sought = _import_libraries(uses_frameworks)
+    sought = _import_libraries(role, uses_frameworks)
     with socket.socket(fileno=os.dup(0)) as requests:
         while True:
             channels = socket.recv_fds(requests, 1, 1)[1]
