@@ -138,6 +138,18 @@ def test_a_compressed_copy_is_smaller_and_goes_on_after_a_broken_connection(bare
     assert arrived.read_text() == text
 
 
+@pytest.mark.slow
+def test_a_host_that_cannot_load_zstd_gets_an_uncompressed_copy(bare):
+    bare.run("")
+    for path in bare.cache.glob("starter-*/**/compression/zstd/__init__.py"):
+        path.write_text("raise ImportError")
+    write(bare.packages, {"large.bin": "0" * 10**7})
+    carried = cut(bare)
+    bare.run("", "--set=launch.link_mbit=20")
+    (arrived,) = bare.cache.glob(f"*/root{bare.packages}/large.bin")
+    assert carried() > arrived.stat().st_size == 10**7
+
+
 def test_a_copy_goes_on_after_broken_connections_and_a_kill(bare):
     fast = "--set=launch.link_mbit=100000"  # So neither trials nor compression change the bytes.
     write(bare.packages, {"large.bin": os.urandom(10**6).hex() * 100})

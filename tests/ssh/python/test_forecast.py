@@ -35,8 +35,10 @@ def test_it_compresses_if_that_saves_time(
     for name, data in {"empty": b"", "a": os.urandom(1 << 20), "b": bytes(zeros << 20)}.items():
         (tmp_path / name).write_bytes(data)
         missing.append((str(tmp_path / name), range(len(data))))
-    found = forecast.forecast(missing, plain_seconds)
+    found = forecast.forecast(missing, plain_seconds, has_zstd=True)
     assert (found.seconds, found.level) == (pytest.approx(seconds, 0.02), level)
+    found = forecast.forecast(missing, plain_seconds, has_zstd=False)
+    assert (found.seconds, found.level) == (plain_seconds, 0)
 
 
 @pytest.mark.parametrize("seconds", [60, 1500])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-import zlib
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -30,23 +29,28 @@ class Forecast(NamedTuple):
     mbit: float
     """The network bandwidth in Mbit/s, or 0 if it is unknown."""
     level: int
-    """The zlib compression level, or 0 for no compression."""
+    """The Zstandard compression level, or 0 for no compression."""
 
 
-def forecast(missing: Sequence[tuple[str, range]], plain_seconds: float) -> Forecast:
+def forecast(
+    missing: Sequence[tuple[str, range]], plain_seconds: float, *, has_zstd: bool
+) -> Forecast:
     """Choose the compression level that minimizes upload time, and estimate that time.
 
     `missing` lists the byte ranges to send, which take `plain_seconds` without compression.
+    `has_zstd` is whether both hosts have `compression.zstd`.
     """
     size = sum(len(part) for _, part in missing)
     mbit = 8e-6 * size / plain_seconds if plain_seconds else 0.0
     best = Forecast(len(missing), size, plain_seconds, mbit, 0)
-    if plain_seconds < _SHORT_SECONDS or not (samples := _samples(missing)):
+    if not has_zstd or plain_seconds < _SHORT_SECONDS or not (samples := _samples(missing)):
         return best
+    from compression import zstd
+
     for level in _LEVELS:
         begun = time.thread_time()
         # Each sample represents the same number of bytes, however short its file is.
-        ratio = sum(len(zlib.compress(data, level)) / len(data) for data in samples) / len(samples)
+        ratio = sum(len(zstd.compress(data, level)) / len(data) for data in samples) / len(samples)
         computing = (time.thread_time() - begun) * size / sum(map(len, samples))
         # ssh sends one chunk while we compress the next.
         seconds = max(ratio * plain_seconds, computing)

@@ -15,7 +15,7 @@ This script runs in a minimal interpreter, so it may only import the standard li
 The launcher sends a manifest (the *order*), and the receiver replies with the missing files. The
 launcher may then measure the bandwidth. After it sends one more byte, the receiver takes the lock
 and requests the files that are still missing. They arrive back to back without framing, either
-uncompressed or as a single zlib stream.
+uncompressed or as a single Zstandard stream.
 """
 
 from __future__ import annotations
@@ -37,6 +37,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+
+HAS_ZSTD = False
+"""Whether this Python can load `compression.zstd`, which is an optional part of its build."""
+with suppress(ImportError):
+    # This import also makes `Bundle` add the module's libraries to the minimal interpreter.
+    from compression import zstd
+
+    HAS_ZSTD = True
 
 ROOT, LIBRARIES, START, USED = "root", "libraries", "start", "used"
 HERE = "\0the root of the copy\0"
@@ -225,14 +233,13 @@ def _read_all(size: int) -> bytes:
 
 
 def _decompressing() -> Callable[[int], bytes]:
-    """Return a replacement for `_read` that decompresses a zlib stream from stdin."""
-    stream = zlib.decompressobj()
+    """Return a replacement for `_read` that decompresses a Zstandard stream from stdin."""
+    stream = zstd.ZstdDecompressor()
 
     def read(most: int) -> bytes:
-        # zlib may hold output although it has consumed all input.
-        data = stream.decompress(stream.unconsumed_tail, most)
+        data = b""
         while not data:
-            data = stream.decompress(_read(_CHUNK_BYTES), most)
+            data = stream.decompress(_read(_CHUNK_BYTES) if stream.needs_input else b"", most)
         return data
 
     return read
@@ -317,7 +324,7 @@ def main() -> None:
         sys.stdout.write(f"\n{prefix} {json.dumps(answer)}\n")
         sys.stdout.flush()
 
-    tell("ready")
+    tell("ready", HAS_ZSTD)
     try:
         order = json.loads(zlib.decompress(_read_all(int.from_bytes(_read_all(8), "big"))))
         Receiver(Path(cache), order, tell).run()

@@ -9,7 +9,6 @@ import shlex
 import tarfile
 import time
 import uuid
-import zlib
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -25,7 +24,7 @@ from arignote.ssh.python import compatibility, triton_module
 from arignote.ssh.python.bundle import Bundle, receiver_source
 from arignote.ssh.python.contents import File, interpreter, version_in
 from arignote.ssh.python.forecast import Forecast, forecast
-from arignote.ssh.python.receiver import COMPRESSED, LIBRARIES, PLAIN, ROOT, TRIAL
+from arignote.ssh.python.receiver import COMPRESSED, HAS_ZSTD, LIBRARIES, PLAIN, ROOT, TRIAL
 
 _CHUNK_BYTES = 1 << 20
 _RETRY_SECONDS = 2.0
@@ -46,6 +45,8 @@ class Upload:
         self.lacks_compiler = False
         """Whether `prepare` found that Triton will fail because the host has no C compiler."""
         self._missing: list[tuple[str, File, int]] = []
+        self._has_zstd = False
+        """Whether both hosts have `compression.zstd`."""
         self._level = 0
         self._is_closed = False
         self._moved_at = time.monotonic()
@@ -66,7 +67,7 @@ class Upload:
             seconds = 8e-6 * size / mbit
         else:
             seconds = self._persist(lambda: estimate_seconds(self._try, size), self._start_receiver)
-        found = forecast(parts, seconds)
+        found = forecast(parts, seconds, has_zstd=self._has_zstd)
         self._level = found.level
         return found
 
@@ -130,7 +131,7 @@ class Upload:
             f'{{ said=$(run -c {program} "$cache" {login.GREETING} 2>&1 >&3); }} 3>&1 ||',
             f"{{ set -f; echo; echo {login.GREETING} $said; }}; exit",
         )
-        self._checked(answer)
+        self._has_zstd = self._checked(answer)[1] and HAS_ZSTD
         self._write(len(self._bundle.order).to_bytes(8, "big") + self._bundle.order)
         self._read_missing(self._answer()[1])
 
@@ -215,13 +216,10 @@ class Upload:
         while answer == ["waiting"]:
             answer = self._answer()
         self._read_missing(answer[1])
-        waiting, stream = bytearray(), zlib.compressobj(self._level)
+        waiting, encode = bytearray(), _compressor(self._level) if self._level else bytes
 
         def flush() -> None:
-            if self._level and waiting:
-                self._write(stream.compress(waiting) + stream.flush(zlib.Z_SYNC_FLUSH))
-            else:
-                self._write(bytes(waiting))
+            self._write(encode(waiting) if waiting else b"")
             count(len(waiting))
             self._moved_at = time.monotonic() if waiting else self._moved_at
             waiting.clear()
@@ -273,6 +271,14 @@ class Upload:
     def _say(self, line: str) -> None:
         if not self._is_closed:
             self._events.put(Event(self._name, Said(line)))
+
+
+def _compressor(level: int) -> Callable[[bytearray], bytes]:
+    """Return a function that compresses each chunk of a stream, and holds nothing back."""
+    from compression.zstd import ZstdCompressor
+
+    stream = ZstdCompressor(level)
+    return lambda chunk: stream.compress(chunk, ZstdCompressor.FLUSH_BLOCK)
 
 
 def _chunks(path: str, file: File, start: int) -> Iterator[bytes]:
