@@ -27,8 +27,6 @@ PROGRAM = Path(__file__).parents[1] / "support/worker_checks/assumptions.py"
 
 
 def test_all_checks_hold_and_all_patches_find_their_places():
-    if torch.__version__ < "2.13":
-        pytest.skip("an older torch lacks some of the features that we patch")
     source = Path(arignote.__file__).parent
     checks = {
         ".".join(file.relative_to(source.parent).with_suffix("").parts): count

@@ -119,7 +119,7 @@ def summed_twice(numbers):
     dist.all_reduce(numbers)
     return numbers
 assert summed_twice(torch.ones(2)).tolist() == [6, 6]
-# With torch 2.8, the compiler's later traces look like this. They must not count.
+# With torch 2.11, the compiler's later traces look like this. They must not count.
 from arignote.drop_in.tracking.collectives import progress
 before = progress._own.position
 with torch._subclasses.FakeTensorMode():

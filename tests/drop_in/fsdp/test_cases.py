@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import os
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 
 import pretended_hosts
 import pytest
 from pretended_hosts import fork_on_hosts, run_on_hosts
-from torch.distributed import fsdp
 from torch_launch import run_launcher
 
 CASES = Path(__file__).parents[2] / "support/worker_checks/fsdp/cases.py"
@@ -55,10 +53,6 @@ def test_single_habits(cli, names):
     ],
 )
 def test_shards_and_meshes_by_hand(cli, names):
-    if names == "spmd" and not hasattr(fsdp, "DataParallelMeshDims"):
-        pytest.skip("this torch has no dp_mesh_dims")
-    if names == "annotated" and not find_spec("spmd_types"):
-        pytest.skip("`make test-newest` installs spmd_types")
     said = fork_on_hosts(cli, "aabb", BY_HAND, *names.split(), ARIGNOTE_RULE="bsp")[0]
     assert "DistributedDataParallel" not in said
 

@@ -57,7 +57,6 @@ def test_habits_through_a_tunnel(cli):
 
 @pytest.mark.slow
 @pytest.mark.cold
-@pytest.mark.skipif(torch.__version__ < "2.10", reason="torch.compile needs PyTorch 2.10")
 def test_a_compiled_wrapper(cli):
     assert unusual_lines(run(cli, "ab", HABITS, 0, "compiled")) == []
 
@@ -124,8 +123,7 @@ def script(cli):
 
 def test_fixed_bits_repeat_and_get_one_line(cli, script):
     runs = [run(cli, "ab", script, "", ARIGNOTE_RULE="qsgd:bits=8") for _ in range(2)]
-    # The gloo of torch 2.8 prints lines of its own first.
-    assert len({float(one.stdout.splitlines()[-1]) for ended in runs for one in ended}) == 1
+    assert len({float(one.stdout) for ended in runs for one in ended}) == 1
     first, second = runs[0]
     line = "quantizing gradients to 8 bits (20.7 kB per step) [qsgd:bits=8]"
     assert first.stderr == f"arignote: {line}\n"

@@ -432,7 +432,7 @@ def _wrap_functional(around: Callable[..., Any], name: str, original: Any) -> An
 
 
 def _is_faked() -> bool:
-    """Return whether fake tensor mode is active, which `is_compiling` misses in torch 2.8."""
+    """Return whether fake tensor mode is active, which `is_compiling` misses in torch 2.11."""
     core: Any = torch._C
     return core._get_dispatch_mode(core._TorchDispatchModeKey.FAKE) is not None
 

@@ -80,10 +80,6 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
     if not is_kept:
         shard_access.watch()
         dtensor_from_local.follow(shard.parameter() for shard in unit.shards)
-    # NCCL's average over a single worker may lose gradients in torch 2.8 (pytorch#144045).
-    if (own.device_type == "cpu" and _average_is_sum(dist.group.WORLD)) or own.size() == 1:
-        for sharded in filter(model.unit_of, modules):
-            sharded.set_force_sum_reduction_for_comms(True)  # type: ignore[operator]
     loading.follow(modules)
     if steps.hosts_differ():
         # The Trainer counts the tokens of its first step before any forward pass.
@@ -97,26 +93,6 @@ def _default_mesh(world: Any) -> Any:
     """Return PyTorch's default device mesh. Creating it also selects this worker's GPU."""
     device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
     return init_device_mesh(device.type, (world.size(),))
-
-
-@functools.lru_cache(maxsize=1)
-def _average_is_sum(world: Any) -> bool:
-    """Return whether an averaging reduce-scatter wrongly sums, as it does on gloo in torch 2.8.
-
-    All ranks must call this.
-    """
-    ones = torch.ones(world.size(), dtype=torch.float32, device="cpu")
-    mean = ones[:1].clone()
-    reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
-    reduce_scatter(mean, ones, op=dist.ReduceOp.AVG)
-    is_sum = round(mean.item()) > 1
-    if is_sum:
-        hosts.say(
-            f"in torch {torch.__version__}, plain FSDP on the gloo backend incorrectly sums "
-            "gradients instead of averaging them. Arignote averages them correctly, so the results "
-            "will differ from plain FSDP. Upgrade torch before comparing this run with plain FSDP."
-        )
-    return is_sum
 
 
 @functools.cache

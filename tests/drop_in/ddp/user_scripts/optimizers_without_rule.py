@@ -23,7 +23,6 @@ def report_and_exit(error, _):
 
 
 failure.report_and_exit = report_and_exit
-dist.ProcessGroup.get_group_store = None  # PyTorch 2.8 does not have this method.
 
 
 def new_model():

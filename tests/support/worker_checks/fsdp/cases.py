@@ -151,8 +151,6 @@ def scaled(side):
 
 
 def compiled():
-    if torch.__version__ < "2.10":  # It cannot compile on Python 3.14.
-        return
     for rule in ("bsp", TRICKLE):
         expected = build(rule)
         train(expected)
