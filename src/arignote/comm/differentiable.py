@@ -50,7 +50,7 @@ class SumOverWorkers:
     share: Callable[[], float]
 
     def __call__(self, values: Tensor) -> Tensor:
-        total: Tensor = _Sum.apply(values, self)  # type: ignore[no-untyped-call]
+        total: Tensor = _Sum.apply(values, self)
         return total
 
     def backward(self, node: Any, gradient: Tensor, divisor: float = 1.0) -> Tensor:

@@ -132,10 +132,8 @@ def batch_norm_over_workers(
         counts: whether this worker's batch is part of the statistics.
         share: returns this worker's loss weight. None means that it is proportional to `x`'s size.
     """
-    normal: Tensor
-    normal, _, mean, variance, count = _Normalize.apply(  # type: ignore[no-untyped-call]
-        x, layer.eps, allreduce, counts, share
-    )
+    outputs: tuple[Tensor, ...] = _Normalize.apply(x, layer.eps, allreduce, counts, share)
+    normal, _, mean, variance, count = outputs
     if layer.track_running_stats and layer.running_mean is not None:
         assert layer.running_var is not None and layer.num_batches_tracked is not None
         layer.num_batches_tracked.add_(1)

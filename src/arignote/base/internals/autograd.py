@@ -106,7 +106,7 @@ def _engine_answers() -> bool:
     class Twice(torch.autograd.Function):
         forward = backward = staticmethod(lambda context, values: 2 * values)  # type: ignore[assignment]
 
-    used: Any = Twice.apply(small_parameter())  # type: ignore[no-untyped-call]
+    used: Any = Twice.apply(small_parameter())
     unused, seen = small_parameter() * 2, list[object]()
 
     def hook(_: object) -> None:

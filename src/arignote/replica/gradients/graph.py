@@ -84,7 +84,7 @@ def _inner_passes_are_seen() -> bool:
     holder = watch()
     inputs.register_hook(lambda _: seen.append("outer"))  # type: ignore[no-untyped-call]
     try:
-        CheckpointFunction.apply(segment, False, inputs).backward()  # type: ignore[no-untyped-call]
+        CheckpointFunction.apply(segment, False, inputs).backward()
     finally:
         holder.remove()
     return seen == ["outer", "end"]

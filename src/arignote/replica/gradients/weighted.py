@@ -111,7 +111,7 @@ def weigh(loss: Any, count: Any) -> tuple[torch.Tensor, Term]:
     value = loss.detach() if number else torch.zeros_like(loss)
     term = Term(number, value)
     # The clone keeps our node from being the root of a backward pass, which `will_run` misses.
-    return _Weigh.apply(loss, term).clone(), term  # type: ignore[no-untyped-call]
+    return _Weigh.apply(loss, term).clone(), term
 
 
 def set_factors(terms: Iterable[Term], counts: float, rows: float, own_rows: float) -> None:
@@ -333,7 +333,7 @@ class WeightedSum:
         # loss weight is therefore applied afterward, and a count of 0 sends no NaN to other
         # workers.
         with torch.enable_grad():
-            alone = _Weigh.apply(loss, Term(term.count, term.value, term.factor))  # type: ignore[no-untyped-call]
+            alone = _Weigh.apply(loss, Term(term.count, term.value, term.factor))
         slope = torch.as_tensor(term.slope)
         try:
             found = torch.autograd.grad(alone, trained, slope, retain_graph=True, allow_unused=True)
