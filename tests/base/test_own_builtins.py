@@ -41,7 +41,6 @@ assert jit.largest_magnitude(values) == numpy.float32(3).view("int32")
 IMPORTS = """
 from importlib import import_module
 from importlib.util import find_spec
-sys.path.append(f"{sys.prefix}/triton")
 for name in sys.argv[1:]:
     if find_spec("triton" if "triton" in name else name.partition(".")[0]):
         import_module(name)

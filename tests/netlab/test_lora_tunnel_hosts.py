@@ -16,7 +16,7 @@ from ssh_lab import require_ssh
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(find_spec("peft") is None, reason="`make test-cpu` installs peft"),
+    pytest.mark.skipif(find_spec("peft") is None, reason="`make setup` installs peft"),
 ]
 
 SCRIPT = Path(__file__).parents[1] / "support/worker_checks/lora_trainer.py"

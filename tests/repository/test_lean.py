@@ -28,6 +28,4 @@ def test_the_compiler_comes_when_it_is_wanted(cli: Any) -> None:
     done = subprocess.run(
         command, env=cli.environment, cwd=cli.folder, capture_output=True, text=True, check=False
     )
-    # PyTorch's CUDA build warns that our environment has no Triton.
-    errors = [line for line in done.stderr.splitlines() if "triton not found" not in line]
-    assert (done.stdout, errors) == ("False True True\n", [])
+    assert (done.stdout, done.stderr) == ("False True True\n", "")

@@ -169,27 +169,14 @@ def write_example_files(folder: Path) -> None:
 
 
 ONE_STEP = ("--steps=1", "--batch-size=2")
-VISION = Path(sys.prefix, "vision")
-TORCHVISION_PRELUDE = f"""\
-import sys, torch
-sys.path.append("{VISION}")
-if torch.version.cuda is None:
-    for name in ("nms", "qnms"):
-        torch.library.define("torchvision::" + name, "(Tensor a, Tensor b, float c) -> Tensor")
-"""
-"""A CPU build of torch cannot load the operators of torchvision, whose import fails unless these
-two are declared. Transforms and data sets use none."""
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not VISION.exists(), reason="needs torchvision: make test-cpu")
-def test_torchvision_and_albumentations(cli: Any) -> None:
+@pytest.mark.skipif(not find_spec("torchvision"), reason="`make setup` installs torchvision")
+def test_custom_transforms_and_torchvision(cli: Any) -> None:
     write_example_files(cli.folder)
-    for file in (cli.folder / "my_transforms.py", cli.folder / "my_photos.py"):
-        file.write_text(TORCHVISION_PRELUDE + file.read_text())
-    cli.environment["NO_ALBUMENTATIONS_UPDATE"] = "1"
     (line,) = (line for line in unmarked_commands() if "my_transforms" in line)
-    cli(*shlex.split(f"{line}+my_transforms.py:blur"), *ONE_STEP)
+    cli(*shlex.split(f"{line}+my_transforms.py:noise"), *ONE_STEP)
     cli("train", "my_photos.py:Net", "-n", "2", *ONE_STEP)
 
 
@@ -203,7 +190,7 @@ def unmarked_commands() -> list[str]:
 ELSEWHERE = (
     r"--host|--help|--nnodes|^resize|^submit|/shared|my_transforms|^doctor --train *$|runs/reviews"
 )
-"""Commands covered by tests/cluster, tests/netlab, `test_torchvision_and_albumentations`,
+"""Commands covered by tests/cluster, tests/netlab, `test_custom_transforms_and_torchvision`,
 test_doctor_trains.py or test_encodings.py."""
 
 
@@ -470,7 +457,7 @@ def test_the_site_has_every_public_name() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(find_spec("zensical") is None, reason="needs zensical: make docs")
+@pytest.mark.skipif(find_spec("zensical") is None, reason="needs zensical: make setup")
 def test_site() -> None:
     """It builds without a broken link or anchor, and loads nothing from other servers."""
     subprocess.run(["make", "docs"], cwd=ROOT, check=True)

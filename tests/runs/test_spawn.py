@@ -275,7 +275,7 @@ def test_the_page(caller: Any, workers: int) -> None:
 
 
 needs_kernel = pytest.mark.skipif(
-    not (find_spec("ipykernel") and find_spec("nbclient")), reason="needs a kernel: make test-cpu"
+    not (find_spec("ipykernel") and find_spec("nbclient")), reason="needs a kernel: make setup"
 )
 
 

@@ -2,7 +2,7 @@
 
 import json
 import os
-import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -45,7 +45,7 @@ def test_3000_tensors_take_no_more_calls(cli):
 
 @pytest.mark.slow
 @pytest.mark.simulated_gpu
-@pytest.mark.skipif(not Path(sys.prefix, "triton").is_dir(), reason="`make setup` adds Triton")
+@pytest.mark.skipif(not find_spec("triton"), reason="needs Triton")
 def test_simulated_gpus_take_at_most_300_calls(cli):
     paths = os.pathsep.join([str(TESTS / "gpu/simulated"), cli.environment["PYTHONPATH"]])
     found = calls(cli, "cuda", "plain:15", "lora:150", PYTHONPATH=paths)

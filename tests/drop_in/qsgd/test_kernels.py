@@ -1,4 +1,4 @@
-"""The Triton kernels, in a process of their own: torch behaves differently once it finds Triton."""
+"""The Triton kernels, in a process of their own that starts with `TRITON_INTERPRET` set."""
 
 import os
 import subprocess
@@ -9,16 +9,12 @@ from pathlib import Path
 import pytest
 
 TESTS = Path(__file__).parents[2]
-# An environment with a build of torch for CUDA has the Triton that this torch requires.
-FOLDERS = [] if find_spec("triton") else [Path(sys.prefix, "triton")]
 GPUS = {"sm_80": "cuda 80 32", "sm_89": "cuda 89 32", "gfx942": "hip 'gfx942' 64"}
-pytestmark = pytest.mark.skipif(
-    not all(folder.is_dir() for folder in FOLDERS), reason="`make setup` adds Triton on Linux"
-)
+pytestmark = pytest.mark.skipif(not find_spec("triton"), reason="needs Triton")
 
 
 def check(folder, *arguments, interprets):
-    path = os.pathsep.join(map(str, [*FOLDERS, TESTS / "support/helpers"]))
+    path = str(TESTS / "support/helpers")
     variables = {"TRITON_INTERPRET": str(int(interprets)), "TRITON_CACHE_DIR": str(folder)}
     command = [sys.executable, TESTS / "support/worker_checks/qsgd_kernels.py", *arguments]
     subprocess.run(command, env=os.environ | variables | {"PYTHONPATH": path}, check=True)

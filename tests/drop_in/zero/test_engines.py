@@ -115,7 +115,7 @@ def test_auto_chooses_the_bits_and_says_so_once(cli):
 
 
 @slow
-@pytest.mark.skipif(not find_spec("peft"), reason="`make test-cpu` installs peft")
+@pytest.mark.skipif(not find_spec("peft"), reason="`make setup` installs peft")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_only_worker_0_loads_a_pretrained_model(cli, version):
     compare(cli, "aabb", ["lora"], program="pretrained.py", version=version)

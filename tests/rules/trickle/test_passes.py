@@ -20,12 +20,7 @@ from arignote.rules.trickle.passes.with_numba import NumbaPass
 from arignote.rules.trickle.passes.with_torch import TorchPass
 
 TESTS = Path(__file__).parents[2]
-# An environment with a build of torch for CUDA has the Triton that this torch requires.
-TRITON_PATH = [] if find_spec("triton") else [str(Path(sys.prefix, "triton"))]
-needs_triton = pytest.mark.skipif(
-    not all(Path(folder, "triton").is_dir() for folder in TRITON_PATH),
-    reason="`make setup` adds it on Linux",
-)
+needs_triton = pytest.mark.skipif(not find_spec("triton"), reason="needs Triton")
 GPUS = {
     "sm_75": "cuda 75 32",
     "sm_80": "cuda 80 32",
@@ -105,7 +100,7 @@ def test_the_triton_kernels_compile(gpu, tmp_path):
 
 def check_kernels(check, tmp_path):
     variables = {
-        "PYTHONPATH": os.pathsep.join([*TRITON_PATH, str(TESTS / "support/helpers")]),
+        "PYTHONPATH": str(TESTS / "support/helpers"),
         "TRITON_INTERPRET": str(int(not check.startswith("compiles"))),
         "TRITON_CACHE_DIR": str(tmp_path),
     }
@@ -128,7 +123,7 @@ def check_kernels(check, tmp_path):
 @needs_triton
 @pytest.mark.slow
 def test_the_counts_for_gpt2():
-    variables = os.environ | {"PYTHONPATH": os.pathsep.join(TRITON_PATH), "TRITON_INTERPRET": "1"}
+    variables = os.environ | {"PYTHONPATH": "", "TRITON_INTERPRET": "1"}
     command = [sys.executable, TESTS.parent / "benchmarks" / "gpu_counts.py"]
     found = json.loads(subprocess.check_output(command, env=variables))
     assert (

@@ -14,9 +14,7 @@ PROGRAMS = Path(__file__).parents[1] / "worker_checks/zero"
 NEWEST, OLD = Path(sys.prefix, "deepspeed"), Path(sys.prefix, "old-deepspeed")
 has_newest = pytest.mark.skipif(not NEWEST.exists(), reason="`make setup` installs DeepSpeed")
 NEEDS_DEEPSPEED = [has_newest, pytest.mark.timeout(2000)]
-has_old = pytest.mark.skipif(
-    not OLD.exists(), reason="`make test-cpu` installs the oldest DeepSpeed"
-)
+has_old = pytest.mark.skipif(not OLD.exists(), reason="`make setup` installs the oldest DeepSpeed")
 VERSIONS = ["newest", pytest.param("oldest", marks=has_old)]
 
 

@@ -74,7 +74,6 @@ def calls_of(model, kind, device):
 
 def launch_no_kernels():
     """Make Triton launches no-ops, since interpreting them is slow and only host calls count."""
-    sys.path.append(str(Path(sys.prefix, "triton")))
     del sys.modules["arignote.rules.trickle.passes.with_triton"]
     import triton
 
