@@ -30,6 +30,7 @@ CRASHES = {
 
 
 @pytest.mark.parametrize("program", ["rsync", "tar"])
+@pytest.mark.cold
 def test_a_python_without_memfd_create_runs(site, program):
     (site.bin / ("tar" if program == "rsync" else "rsync")).unlink(missing_ok=True)
     if not (site.bin / program).exists():
