@@ -126,6 +126,7 @@ def add_command(prefix, site):
     (prefix / "bin/hello").chmod(0o755)
 
 
+@pytest.mark.slow
 def test_a_small_environment_trains_after_a_full_disk(lab, bare):
     prefix = lab.top / "env"
     add_command(prefix, small_python.make(prefix, packages=PACKAGES))

@@ -1,6 +1,7 @@
 """What `make test` runs, and what it leaves to CI."""
 
 import subprocess
+from itertools import product
 from types import SimpleNamespace
 
 import extended
@@ -33,6 +34,27 @@ def test_a_new_test_finds_its_part():
         item("tests/runs/test_train.py::test_main_job[mpich]", "mpi_cli"),
     ]
     assert list(extended.among(first + rest)) == rest
+
+
+def cases_of(test, *, marks=("extended",), **values):
+    rows = [dict(zip(values, row, strict=True)) for row in product(*values.values())]
+    cases = [item(f"{test}[{row}]", marks=marks) for row in rows]
+    for case, row in zip(cases, rows, strict=True):
+        case.callspec = SimpleNamespace(params=row)
+    return cases
+
+
+def test_ci_keeps_each_test_and_each_parameter_value():
+    first = cases_of("tests/rules/test_new.py::test_a", rule="abc", workers=[1, 2])
+    second = cases_of("tests/rules/test_new.py::test_b", rule="abdca")
+    kept = [
+        *cases_of("tests/rules/test_new.py::test_few", rule="abc"),
+        *cases_of("tests/rules/test_new.py::test_quick", rule="abc", workers=[1, 2], marks=()),
+        *cases_of("tests/rules/test_other.py::test_a", rule="abcde"),
+        *cases_of("tests/drop_in/test_new.py::test_a", rule="abc", workers=[1, 2]),
+        *cases_of(extended.IN_FULL[0], rule="abc", workers=[1, 2]),
+    ]
+    assert list(extended.repetitions(first + second + kept)) == [first[3], second[1], second[3]]
 
 
 @pytest.mark.parametrize("use", extended.MAIN_USES)

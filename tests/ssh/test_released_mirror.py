@@ -30,8 +30,17 @@ COMMITS = {
     "0.11.0": "0806e4c4",
     "0.12.0": "8f141868",
 }
-SINCE_0_8 = pytest.mark.parametrize("version", list(COMMITS)[1:])
-SINCE_0_9 = pytest.mark.parametrize("version", list(COMMITS)[2:])
+
+
+def versions(releases):
+    """Parametrize a test by release. Only the release tests cover the releases in between."""
+    oldest, *between, newest = releases
+    slow = [pytest.param(version, marks=pytest.mark.slow) for version in between]
+    return pytest.mark.parametrize("version", [oldest, *slow, newest])
+
+
+SINCE_0_8 = versions(list(COMMITS)[1:])
+SINCE_0_9 = versions(list(COMMITS)[2:])
 SETTLED = {
     path: f"{Path(path).name} of step 2"
     for path in ("small", "fetched", "unfetched", "last/shard-here")
@@ -57,7 +66,7 @@ def texts(folder):
 
 
 @pytest.mark.parametrize("program", ["rsync", "tar"])
-@pytest.mark.parametrize("version", ["0.6.0", *COMMITS])
+@versions(["0.6.0", *COMMITS])
 def test_a_run_goes_on_with_the_mirror_of_a_release(site, version, program):
     if not (site.bin / program).exists():
         pytest.skip(f"{program} is not installed")
