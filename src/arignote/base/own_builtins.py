@@ -15,6 +15,7 @@ import builtins
 import gc
 import os
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import BuiltinFunctionType
@@ -22,6 +23,7 @@ from typing import Any
 
 _NAMES = vars(builtins)
 _OF_OTHER_MODULES = {"open", "help", "exit", "quit", "copyright", "credits", "license"}
+_WAIT_SECONDS, _LOOK_SECONDS = 60.0, 0.005
 
 
 def _is_own(value: object) -> bool:
@@ -40,7 +42,8 @@ def _find_own() -> dict[str, Any]:
 
 _OWN = _find_own()
 _of_script: dict[str, Any] = {}
-_users: list[None] = []
+_users: list[int] = []
+"""The identifiers of the threads that are inside `own_builtins`."""
 _lock = threading.RLock()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
@@ -56,15 +59,31 @@ def _replaced() -> dict[str, Any]:
 def own_builtins() -> Iterator[None]:
     """Restore Python's original builtins until the last thread has exited this context."""
     with _lock:
-        _users.append(None)
+        _users.append(threading.get_ident())
         _of_script.update(_replaced())
         _NAMES.update({name: _OWN[name] for name in _of_script})
     try:
         yield
     finally:
         with _lock:
-            _users.pop()
+            _users.remove(threading.get_ident())
             if not _users:
                 # Keep any builtin that another thread has replaced in the meantime.
                 _NAMES.update(_of_script | _replaced())
                 _of_script.clear()
+
+
+@contextmanager
+def between_imports() -> Iterator[None]:
+    """Wait until no other thread imports or compiles Arignote's code, and keep it from starting.
+
+    Fork inside this context, or the child may inherit a held lock of a module or of Numba. The wait
+    ends after a minute, because the other thread may need a module that the caller is importing.
+    """
+    deadline = time.monotonic() + _WAIT_SECONDS
+    while True:
+        with _lock:
+            if set(_users) <= {threading.get_ident()} or time.monotonic() > deadline:
+                yield
+                return
+        time.sleep(_LOOK_SECONDS)

@@ -6,6 +6,7 @@ take and restore the rule's state. `state.py` stores that state, and `events.py`
 
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -43,13 +44,19 @@ class StopFlag:
 
     def __init__(self) -> None:
         self.is_set = False
+        self._pid = 0
 
     def install(self) -> None:
         """Install the signal handlers. This must be called from the main thread."""
+        self._pid = os.getpid()
         signal.signal(signal.SIGTERM, self._set)
         signal.signal(signal.SIGUSR1, self._set)
 
     def _set(self, number: int, frame: FrameType | None) -> None:
+        if number == signal.SIGTERM and os.getpid() != self._pid:
+            # A forked child has inherited this handler, and `Pool.terminate` waits for its exit.
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
         self.is_set = True
 
 

@@ -1,4 +1,4 @@
-"""Suggest a fix when a script fails because a GPU is missing or out of memory."""
+"""Suggest a fix for a failure because a GPU is missing, out of memory or unusable after a fork."""
 
 from __future__ import annotations
 
@@ -17,6 +17,12 @@ _NO_SUCH_GPU = re.compile(
 )
 _NO_SUCH_STREAM = re.compile(r"parallel/_functions\.py.*in _get_stream\s*\n(.*\n){0,3}.*IndexError")
 """DDP's forward pass fails with this bare IndexError if `device_ids` names a missing GPU."""
+_AFTER_FORK = re.compile(
+    r"re-initialize CUDA in forked subprocess"
+    r"|in DataLoader worker process.*(CUDA|HIP) error: initialization error",
+    re.DOTALL,
+)
+"""A forked process gets the second error if it uses a CUDA tensor that it has inherited."""
 
 
 def lacks_memory(error: str) -> bool:
@@ -42,6 +48,13 @@ def for_error(
         gpus: the number of GPUs on the worker's host, or 0 if unknown.
         full: the hosts on which a GPU is known to be out of memory.
     """
+    if _AFTER_FORK.search(traceback or error):
+        return (
+            "a forked process, such as a DataLoader worker, cannot use CUDA, and `arignote run` "
+            "forks these processes by default. Keep the dataset on the CPU, or call "
+            'torch.multiprocessing.set_start_method("spawn") at the start of your script\'s '
+            '`if __name__ == "__main__":` block.'
+        )
     names = [host.name for host in hosts for _ in range(host.slots)]
     if rank >= len(names):
         return ""

@@ -69,7 +69,7 @@ def prepare_forks(*, has_launcher: bool) -> None:
     # Only affect `multiprocessing` children, since others may be meant to outlive the script.
     register_after_fork(prepare_forks, in_child)
 
-    # By default, a separate server forks the processes, and they inherit its state instead.
+    # With the start method `forkserver`, the processes inherit that server's state instead.
     def for_server(word: str) -> str:
         if "from multiprocessing.forkserver import main" not in word or os.getpid() != worker:
             return word

@@ -21,6 +21,10 @@ REASONS: dict[str, dict[str, str]] = {
         "traceback": "print_exc",
     },
     "Clean up the temporary directories of killed workers": {"multiprocessing": "get_temp_dir"},
+    "Start DataLoader workers with `fork` by default, and keep forked processes from hanging": {
+        "DefaultContext": "_default_context",
+        "os": "fork",
+    },
     "Let rules observe backward passes and optimizer steps": {
         "torch": "backward",
         "Optimizer": "__init__",

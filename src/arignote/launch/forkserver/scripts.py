@@ -19,6 +19,7 @@ import numpy as np
 import torch
 
 from arignote.base.fork_server import FILES_VARIABLE
+from arignote.base.internals import forks
 from arignote.base.trackers import detach_trackers
 from arignote.engine.memory import held_files
 from arignote.session.children import STARTED
@@ -43,6 +44,7 @@ def run_script(words: list[str], *, warm: bool) -> NoReturn:
         os.execv(sys.executable, [sys.executable, *words])
     # Importing torch normally does this, but the server imported torch before the run existed.
     detach_trackers()
+    forks.install()
     # Reseed, or workers that set no seed would all inherit the server's random state.
     torch.seed()
     np.random.seed()

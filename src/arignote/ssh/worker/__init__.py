@@ -13,8 +13,11 @@ from __future__ import annotations
 
 def install() -> None:
     """Set up this process as a worker if applicable, and patch Python's file functions."""
+    from arignote.base.internals import forks
     from arignote.ssh.worker import agent_client, nested, program, rank_env
 
+    # A script may start processes before it imports torch.
+    forks.install()
     rank_env.take(nested.start)
     program.install()
     if agent_client.find() is not None:
