@@ -16,6 +16,9 @@ from emulated_hosts import Netlab
 from ssh_lab import ARIGNOTE, Lab, require_ssh
 from unlike_hosts import GUEST_ID
 
+from arignote.base.outage import DEFAULT_SECONDS
+from arignote.ssh.outages import PAUSE_SECONDS
+
 slow = pytest.mark.slow
 
 RUN = f"{ARIGNOTE} run --hosts localhost,b"
@@ -32,6 +35,8 @@ moments = sys.argv[1:] if rank == 0 and os.environ["TORCHELASTIC_RESTART_COUNT"]
 
 def reach(moment):
     if moment in moments:
+        while Path(f"/dev/shm/{{moment}}-held").exists():
+            time.sleep(0.05)
         Path(f"/dev/shm/{{moment}}").touch()
 
 def await_cut(moment):
@@ -156,6 +161,19 @@ def drawn_runs(seed):
         yield way, rule, drawn
 
 
+def cuts_for(outages):
+    """Return the shell commands to run before and after the start, in order to cause the outages.
+
+    Outages count as one if TCP has no time to recover between them. If they could then exceed the
+    limit in docs/restarts.md, the script pauses before the second outage.
+    """
+    cuts = [f"cut {moment} {how}; sleep {seconds}; mend" for moment, how, seconds in outages]
+    if sum(seconds for _, _, seconds in outages) + PAUSE_SECONDS <= DEFAULT_SECONDS:
+        return [], cuts
+    held = f"/dev/shm/{outages[1][0]}-held"
+    return [f"touch {held}"], [cuts[0], f"sleep {PAUSE_SECONDS}; rm {held}", cuts[1]]
+
+
 @slow
 @pytest.mark.timeout(3000)
 def test_twenty_drawn_outages(tmp_path):
@@ -168,11 +186,12 @@ def test_twenty_drawn_outages(tmp_path):
         way, rule, outages = runs[number]
         (folder := tmp_path / str(number)).mkdir()
         lab = Lab(Netlab(folder))
-        cuts = [f"cut {moment} {how}; sleep {seconds}; mend" for moment, how, seconds in outages]
+        holds, cuts = cuts_for(outages)
         moments = " ".join(moment for moment, _, _ in outages)
         lines = [
             LINK,
             DIRECTLY * (way == "over TLS"),
+            *holds,
             f"start {RUN} --rule {rule} train.py {moments}",
         ]
         lines += ["said 'step 0 of'; touch $TOP/started", *cuts, "finish"]
@@ -195,6 +214,25 @@ def test_twenty_drawn_outages(tmp_path):
         one for run, both in zip(runs, digests, strict=True) if "qsgd" in run[1] for one in both
     }
     assert len(exact) == 1
+
+
+@slow
+def test_a_run_outlasts_two_outages_that_together_end_within_the_limit(lab):
+    """The second outage drops the retransmission after about 210 s, and no new login notices it."""
+    lab(
+        f"""{LINK}
+        {DIRECTLY}
+        start {RUN} {EXACT} train.py step
+        cut step drop
+        ports=$(ss -Htn state established dport :22 | sed 's/.*:\\([0-9]*\\) .*:22.*/\\1/')
+        rules=$(for port in $ports; do echo "tcp dport $port drop;"; done)
+        nft "table inet old {{ chain in {{ type filter hook input priority -1; $rules }}; }}"
+        sleep 150; mend; sleep 120; nft delete table inet old; finish""",
+        SCRIPT,
+    )
+    assert len(set(digest_of(lab))) == 1
+    [silence] = re.findall(r"b is responding again after (\d+) s", lab.log("run"))
+    assert int(silence) >= 260
 
 
 @slow

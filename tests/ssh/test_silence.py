@@ -53,9 +53,9 @@ def follow(found_at, silences, limit=300, most=float("inf")):
         (lambda _: NO_ANSWER, 300, "b has not responded for 300 s"),
         (lambda _: None, 300, "b has not responded for 300 s"),
         (lambda t: ALIVE if t >= 295 else NO_ANSWER, 430, "new ssh logins"),
-        (lambda t: ALIVE if t == 30 or t >= 250 else NO_ANSWER, 380, "new ssh logins"),
+        (lambda t: ALIVE if t == 30 or t >= 250 else NO_ANSWER, 425, "new ssh logins"),
         (lambda t: ALIVE if t == 30 else NO_ANSWER, 300, "b has not responded for 300 s"),
-        (lambda t: REFUSED if t >= 250 else NO_ANSWER, 380, "b has not responded for 380 s"),
+        (lambda t: REFUSED if t >= 250 else NO_ANSWER, 425, "b has not responded for 425 s"),
         (lambda t: ALIVE if t >= 298 else None, 431, "new ssh logins"),
         (lambda _: ALIVE, 300, "an IP address may have changed"),
         (lambda t: GONE if t >= 45 else NO_ANSWER, 50, "it may have rebooted"),
@@ -80,6 +80,12 @@ def test_the_logins_decide_when_a_silent_host_is_lost(found_at, lost_at, why):
         and "not responded for 20 s" in seen.lines[0]
         and "300 s" in seen.lines[0]
     )
+
+
+@pytest.mark.parametrize("back_at", [20, 150, 237])
+def test_a_second_outage_that_no_login_notices_may_swallow_a_retransmission(back_at):
+    """If that outage ends just within the limit, TCP tries again two minutes later."""
+    assert not follow(lambda t: ALIVE if t >= back_at else NO_ANSWER, [420, 0]).why
 
 
 def test_each_silence_has_the_whole_time_and_only_a_long_one_has_lines():

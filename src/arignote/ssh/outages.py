@@ -7,7 +7,8 @@
 
 The limit is `launch.start_timeout_seconds`, and the agent is our helper process on the host. TCP
 recovers by itself, but it retransmits with exponential backoff of up to two minutes. A connection
-may stay silent that long after the network is back, which only a new login can detect.
+may stay silent that long after the network is back, which only a new login can detect. If a second
+outage swallows the retransmission, the silence continues, so both outages count as one.
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ CTRL_C_SECONDS = 5.0
 _PROBE_SECONDS = 10.0
 """The interval between probe logins. `ufw limit` blocks the sixth login within 30 s."""
 _LOGIN_SECONDS = 20.0
+_LAST_LOGIN_SECONDS = 5.0
+"""The time for the last probe login, before the connection itself times out."""
 _LOOK_SECONDS = 0.2
 
 
@@ -58,6 +61,7 @@ class Watch:
         self._seconds = self._probed_at = 0.0
         self._deadline = self._limit
         self._found = ProbeResult.NO_ANSWER
+        self._was_away = False
 
     def look(self, seconds: float, most_seconds: float = math.inf) -> None:
         """Check an unresponsive host, and decide whether to warn, probe it or give up.
@@ -115,11 +119,14 @@ class Watch:
     def _decide(self, found: ProbeResult) -> None:
         name = self.connection.name
         # Even a rejected login shows that the network is back.
-        if (
-            found in (ProbeResult.ALIVE, ProbeResult.REFUSED)
-            and self._found is ProbeResult.NO_ANSWER
-        ):
+        is_back = found in (ProbeResult.ALIVE, ProbeResult.REFUSED)
+        if is_back and self._found is ProbeResult.NO_ANSWER:
             self._deadline = max(self._deadline, self._seconds + PAUSE_SECONDS)
+        if is_back and self._was_away and self._probed_at >= self._deadline:
+            # An outage that is too short for the probes to notice can swallow a retransmission.
+            latest = self._limit + PAUSE_SECONDS - _LAST_LOGIN_SECONDS
+            self._deadline = max(self._deadline, latest)
+        self._was_away |= found is ProbeResult.NO_ANSWER
         self._found = found
         why = f"{name} has not responded for {self._deadline:g} s"
         if found is ProbeResult.GONE:
