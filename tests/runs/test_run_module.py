@@ -55,4 +55,5 @@ def test_a_module_keeps_its_rule_when_the_fork_server_restarts_it(cli):
     seen = ["__main__", "package", ["--rule", "x"], 3, "Half", "2345"]
     lines = [json.loads(line) for line in done.out.splitlines() if line.startswith("[")]
     assert lines == [[False, *seen]] * 2 + [[True, *seen]] * 2
+    assert "leaked" not in done.out + done.err  # Triton's report about the server's frozen objects
     assert json.loads((cli.folder / "out/summary.json").read_text())["status"] == "finished"

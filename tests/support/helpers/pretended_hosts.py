@@ -5,6 +5,7 @@ pretended_hosts.py aabb SCRIPT [ARGUMENTS]        a letter for the host of each 
 Without the variable RANK, it starts the workers itself.
 """
 
+import atexit
 import gc
 import os
 import runpy
@@ -48,6 +49,7 @@ def _fork_workers(size):
     for module in os.environ.get("TESTS_IMPORTS", "").split():
         import_module(module)
     gc.freeze()
+    atexit.register(gc.unfreeze)  # Triton would report its frozen objects as memory leaks.
     for rank in range(size):
         if not os.fork():
             os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size))

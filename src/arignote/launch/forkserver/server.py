@@ -214,6 +214,8 @@ class Server:
         # The server may have imported torch before it knew of a run.
         claim_folders_of_multiprocessing()
         if script := script_of(message["arguments"]):
+            # At a normal exit, Triton would report each of its frozen objects as a memory leak.
+            atexit.register(gc.unfreeze)
             run_script(script, warm=(message["arguments"][0], message["rank"]) in self._warm)
         from arignote.comm.process_groups import leave_mpi
         from arignote.trainer.worker import main as work
