@@ -174,10 +174,17 @@ def test_models_of_other_frameworks_refuse_a_weights_file(train: Any, tmp_path: 
         train(1, settings)
 
 
+def test_a_file_in_the_legacy_format_gets_advice_on_how_to_convert_it(tmp_path: Path) -> None:
+    path = tmp_path / "old.pth"
+    torch.save({"a": torch.ones(3)}, path, _use_new_zipfile_serialization=False)
+    with pytest.raises(UserError, match=r"not in the zip format.*weights_only=False\) and save"):
+        read_weights(path)
+
+
 @pytest.mark.parametrize("kept", [0, 1, 60])
 def test_a_truncated_file_is_reported_in_one_line(tmp_path: Path, kept: int) -> None:
     path = tmp_path / "cut.pth"
-    torch.save({"a": torch.ones(3)}, path, _use_new_zipfile_serialization=False)
+    torch.save({"a": torch.ones(3)}, path)
     path.write_bytes(path.read_bytes()[:kept])
     with pytest.raises(UserError, match=r"cannot read .*cut\.pth \(.+\)\. Download or") as caught:
         read_weights(path)

@@ -6,6 +6,7 @@ Only worker 0 reads the file. `Rule.start` then broadcasts its weights to all wo
 from __future__ import annotations
 
 import pickle
+import zipfile
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -77,6 +78,12 @@ def read_weights(path: Path) -> dict[str, torch.Tensor]:
         else:
             content = torch.load(path, map_location="cpu", weights_only=True)
     except pickle.UnpicklingError:
+        if not zipfile.is_zipfile(path):
+            raise UserError(
+                f"cannot read train.weights {path} (it is not in the zip format of torch.save). "
+                "Download or copy the file again. If it has the format from before PyTorch 1.6 and "
+                "you trust it, load it with torch.load(path, weights_only=False) and save it again."
+            ) from None
         raise UserError(
             f"train.weights {path} contains objects other than tensors and plain containers, which "
             "Arignote does not unpickle. Save only the model's state_dict()."
