@@ -260,10 +260,12 @@ def test_masters_are_found_again_when_they_are_replaced():
     assert loop.keeps_exchange()
 
 
-def test_masters_are_found_again_after_load_state_dict():
+@pytest.mark.parametrize("preserves_dtype", [False, True])
+def test_masters_are_found_again_after_load_state_dict(preserves_dtype):
     loop = keeping()
     loop.train(10)
-    loop.optimizer.load_state_dict(copy.deepcopy(loop.optimizer.state_dict()))
+    with torch.optim.preserve_state_dtype_on_load(preserves_dtype):
+        loop.optimizer.load_state_dict(copy.deepcopy(loop.optimizer.state_dict()))
     assert loop.keeps_exchange()
 
 
