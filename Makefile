@@ -127,7 +127,7 @@ test-programs: setup $(PROGRAMS:%=$(OTHERS)/%/.ready)
 $(OTHERS)/torch/.shared: constraints.txt | $(READY)
 	@echo "setting up $(OTHERS) (a few minutes, 9 GB)"
 	@$(PYTHON) -m venv --without-pip $(@D)
-	@$(UV) --python $(@D)/bin/python $(PINNED) torch torchvision torchaudio nvidia-cuda-crt
+	@$(UV) --python $(@D)/bin/python $(PINNED) torch torchvision torchaudio==2.11.1 nvidia-cuda-crt
 	@touch $@
 
 $(OTHERS)/%/.ready: $(WANTED)/%.txt pyproject.toml $(OTHERS)/torch/.shared | $(READY)
