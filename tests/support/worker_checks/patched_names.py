@@ -5,8 +5,6 @@ import sys
 from fnmatch import filter as matching
 from pkgutil import resolve_name
 
-from torch.distributed.fsdp import FSDPModule
-
 from arignote.base.internals.registry import REASONS
 
 DIST = "torch.distributed"
@@ -69,6 +67,7 @@ PLACES = {
     },
     "traceback": ["traceback"],
     "multiprocessing": ["multiprocessing.util"],
+    "DefaultContext": ["multiprocessing.context:_default_context"],
     "SourceFileLoader": ["importlib.machinery:SourceFileLoader"],
     "Popen": ["subprocess:Popen"],
     "_Environ": ["os:environ"],
@@ -78,8 +77,6 @@ ELSEWHERE = {"BaseTrainer", "Model", "ultralytics", "TrlParser"}
 """Only the environments of `make test-programs` have these owners."""
 ELSEWHERE |= {"cv2", "File", "SoundFile", "torchaudio", "pyarrow", "ParquetFile", "*Batch*Reader"}
 ELSEWHERE |= {"SentencePieceProcessor", "av", "decord"}
-# Torch 2.13 has no such wait yet.
-ABSENT = set() if hasattr(FSDPModule, "finalize_backward") else {"wait_for_gradient_reduction"}
 
 
 def is_there(owner, name):
@@ -93,6 +90,6 @@ if __name__ == "__main__":
         for targets in REASONS.values()
         for owner, names in targets.items()
         for name in names.split()
-        if owner not in ELSEWHERE and name not in ABSENT and not is_there(owner, name)
+        if owner not in ELSEWHERE and not is_there(owner, name)
     ]
     sys.stdout.write(f"\n{json.dumps(missing)}\n")
