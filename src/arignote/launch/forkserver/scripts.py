@@ -57,7 +57,7 @@ def run_script(words: list[str], *, warm: bool) -> NoReturn:
     path = Path(words[0]).absolute()
     sys.argv, sys.path[0] = words, str(path.resolve().parent)
     main = sys.modules["__main__"] = ModuleType("__main__")
-    main.__file__, main.__loader__ = str(path), SourceFileLoader("__main__", str(path))
-    vars(main)["__builtins__"] = builtins
+    loader = SourceFileLoader("__main__", str(path))
+    vars(main).update(__file__=str(path), __loader__=loader, __builtins__=builtins)
     exec(compile(path.read_bytes(), path, "exec", dont_inherit=True), vars(main))
     raise SystemExit
