@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +13,9 @@ from arignote.base.control import LOST, RELAYED
 from arignote.base.failure import ERROR_PREFIX
 from arignote.launch.flavors.base import Flavor
 from arignote.launch.outcome import Outcome
+from arignote.launch_common import gpu_advice
+
+_KEPT_LINES = 200
 
 
 class Screen(Protocol):
@@ -39,6 +43,7 @@ class Output:
         """Lines of the MPI launcher's messages."""
         self.errors: list[str] = []
         """Errors printed by remote workers, which cannot write to the control directory."""
+        self._last_stderr = deque[str](maxlen=_KEPT_LINES)
 
     def read(self, stream: Iterable[bytes], error: bool, folder: Path | None = None) -> None:
         """Read stdout (or stderr, if `error`) until EOF, and display the workers' lines.
@@ -69,6 +74,8 @@ class Output:
                 self.errors.append(text)
             elif text.strip() or not error:
                 self._screen.line(text, error=error)
+                if error:
+                    self._last_stderr.append(text)
         while held:
             held = self._release(held, error)
 
@@ -84,6 +91,10 @@ class Output:
             # No cause was identified, so show the launcher's raw messages.
             for line in self.noise:
                 self._screen.line(line, error=True)
+        # A worker that has not joined the run writes no report, and only prints its traceback.
+        is_unreported = outcome.exit_code and outcome.report is None
+        if is_unreported and (advice := gpu_advice.about_fork("\n".join(self._last_stderr))):
+            self._screen.line(f"arignote: {advice}", error=True)
 
     def _release(self, lines: list[str], error: bool) -> list[str]:
         """Store the buffered lines if they are a launcher message, and display them otherwise.

@@ -30,6 +30,18 @@ def lacks_memory(error: str) -> bool:
     return _NO_MEMORY.search(error) is not None
 
 
+def about_fork(error: str) -> str:
+    """Return advice if an error says that a forked process used CUDA, or else an empty string."""
+    if _AFTER_FORK.search(error):
+        return (
+            "a forked process, such as a DataLoader worker, cannot use CUDA, and `arignote run` "
+            "forks these processes by default. Keep the dataset on the CPU, or call "
+            'torch.multiprocessing.set_start_method("spawn") at the start of your script\'s '
+            '`if __name__ == "__main__":` block.'
+        )
+    return ""
+
+
 def for_error(
     error: str,
     rank: int,
@@ -48,13 +60,8 @@ def for_error(
         gpus: the number of GPUs on the worker's host, or 0 if unknown.
         full: the hosts on which a GPU is known to be out of memory.
     """
-    if _AFTER_FORK.search(traceback or error):
-        return (
-            "a forked process, such as a DataLoader worker, cannot use CUDA, and `arignote run` "
-            "forks these processes by default. Keep the dataset on the CPU, or call "
-            'torch.multiprocessing.set_start_method("spawn") at the start of your script\'s '
-            '`if __name__ == "__main__":` block.'
-        )
+    if advice := about_fork(traceback or error):
+        return advice
     names = [host.name for host in hosts for _ in range(host.slots)]
     if rank >= len(names):
         return ""
