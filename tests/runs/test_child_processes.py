@@ -21,11 +21,17 @@ if __name__ == "__main__":
     print("failed", [bool(one.exitcode) for one in workers])
 """
 IS_KILLED = """
-import multiprocessing, os, signal, time, torch, arignote
+import multiprocessing, os, signal, sys, time, torch, arignote
+def sleep(has_started):
+    has_started.set()
+    time.sleep(3600)
 if __name__ == "__main__":
     arignote.barrier()
     if arignote.rank():
-        (child := multiprocessing.Process(target=time.sleep, args=(3600,))).start()
+        context = multiprocessing.get_context(*sys.argv[1:])
+        has_started = context.Event()
+        (child := context.Process(target=sleep, args=(has_started,))).start()
+        has_started.wait()
         os.kill(child.pid, signal.SIGUSR1)
         child.join(5)
         print("alive", child.is_alive(), flush=True)
@@ -43,7 +49,8 @@ def test_the_error_of_a_worker_is_reported_as_its_failure(cli, method):
 
 
 @pytest.mark.cold
-def test_a_child_survives_a_request_to_stop_and_dies_with_its_worker(cli):
+@pytest.mark.parametrize("method", [[], pytest.param(["forkserver"], marks=pytest.mark.slow)])
+def test_a_child_survives_a_request_to_stop_and_dies_with_its_worker(cli, method):
     (cli.folder / "train.py").write_text(IS_KILLED)
-    ended = cli("run", "-n", "2", "train.py", code=1)
+    ended = cli("run", "-n", "2", "train.py", *method, code=1)
     assert "alive True" in ended.out and "worker 1 was killed by SIGKILL" in ended.err
