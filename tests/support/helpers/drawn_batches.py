@@ -5,6 +5,7 @@ check how a script exits, so each script gets new workers. The workers are forke
 time, and write their stderr, exit codes and weights to a directory.
 """
 
+import atexit
 import gc
 import importlib
 import os
@@ -181,6 +182,7 @@ def main(workers, scripts):
     if "accelerate" in "".join(scripts):
         importlib.import_module("accelerate")
     gc.freeze()  # Speeds up garbage collection in the workers.
+    atexit.register(gc.unfreeze)  # Triton would report its frozen objects as memory leaks.
     for script in scripts:
         Path(script).mkdir()
         os.environ.update(MASTER_PORT=str(free_port()), WORLD_SIZE=str(workers))

@@ -6,6 +6,7 @@ in the JSON file PLAN. Each worker saves its results next to PLAN as NUMBER-RANK
 
 from __future__ import annotations
 
+import atexit
 import gc
 import json
 import os
@@ -375,6 +376,7 @@ def main(plan):
     dist.init_process_group("gloo", timeout=timedelta(seconds=280))
     rank = dist.get_rank()
     gc.freeze()  # Speeds up the garbage collections below.
+    atexit.register(gc.unfreeze)  # Triton would report its frozen objects as memory leaks.
     for number, fields in json.loads(plan.read_text()).items():
         script = Script(**fields)
         if script.rule:

@@ -6,6 +6,7 @@ or a command whose script sets `result`. The switch to `trickle` is permanent, s
 workers, forked after importing the MODULEs. They write JOB-RANK.json and JOB-RANK.err.
 """
 
+import atexit
 import copy
 import faulthandler
 import gc
@@ -789,6 +790,7 @@ def main(hosts, plan, *modules):
     rendezvous.host_names = lambda _: list(hosts)
     pretend_link(0.9)
     gc.freeze()
+    atexit.register(gc.unfreeze)  # Triton would report its frozen objects as memory leaks.
     for name, job in json.loads(Path(plan).read_text()).items():
         os.environ.update(MASTER_PORT=str(free_port()), WORLD_SIZE=str(len(hosts)))
         for rank in range(len(hosts)):

@@ -5,6 +5,7 @@ the common weights must be equal after each round. Each kind of skip meets two r
 if there are further examples.
 """
 
+import atexit
 import gc
 import itertools
 import os
@@ -185,6 +186,7 @@ def main(seed, examples):
     train(RULES[0], compiled, ())
     gc.collect()
     gc.freeze()  # Each new wrapper collects the garbage, which is slow with all of torch in it.
+    atexit.register(gc.unfreeze)  # Triton would report its frozen objects as memory leaks.
     chance = random.Random(seed)
     unseen = (by_recv, in_thread, compiled)
     waits = itertools.cycle(unseen)

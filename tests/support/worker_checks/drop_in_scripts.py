@@ -4,6 +4,7 @@ Each script runs in the directory RULE/JOB, where worker 0 records the steps in 
 collective. Under torchrun, `PlainRounds` replaces the rules that take local steps.
 """
 
+import atexit
 import gc
 import json
 import os
@@ -184,6 +185,7 @@ def run(rule, job, is_reference):
     gc.collect()
     # Each later collection would walk through the frameworks' modules again.
     gc.freeze()
+    atexit.register(gc.unfreeze)  # Triton would report its frozen objects as memory leaks.
 
 
 def main():

@@ -6,6 +6,7 @@ Each habit returns the weights that it has trained. They must be identical on th
 group, equal to DDP's with 32 bits, and close to DDP's with 4 bits.
 """
 
+import atexit
 import copy
 import gc
 import io
@@ -385,6 +386,7 @@ for seed in range(first_seed, first_seed + int(count)):
     chosen[f"drawn script {seed}"] = partial(drawn, seed), {"rounding": 0.1}
 warnings.filterwarnings("error", module="arignote")
 gc.freeze()
+atexit.register(gc.unfreeze)  # Triton would report its frozen objects as memory leaks.
 for name, (function, checks) in chosen.items():
     print(f"checking {name}", flush=True)
     check(function, **checks)

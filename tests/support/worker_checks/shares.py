@@ -1,5 +1,6 @@
 """Test a 2:1 batch split between workers: `attach` loops, weighted averaging and error cases."""
 
+import atexit
 import copy
 import gc
 import os
@@ -219,6 +220,7 @@ def check_refusals_of_attach():
 
 
 gc.freeze()  # It makes the collections at the start of each session quick.
+atexit.register(gc.unfreeze)  # Triton would report its frozen objects as memory leaks.
 check_attach()
 check_resume_of_attach()
 check_refusals_of_attach()

@@ -1,5 +1,6 @@
 """DDP loops whose workers decide differently if their weights differ: `apart.py NAME...`."""
 
+import atexit
 import copy
 import ctypes
 import gc
@@ -32,6 +33,7 @@ if "host_vanishes" in sys.argv:
 dist.init_process_group("gloo", timeout=timedelta(seconds=TIMEOUT_SECONDS))
 rank, size = dist.get_rank(), dist.get_world_size()
 gc.freeze()  # Each new wrapper collects the garbage, which is slow with all of torch in it.
+atexit.register(gc.unfreeze)  # Triton would report its frozen objects as memory leaks.
 same_optimizers._WAIT_SECONDS = 0.1  # In many of these loops, a worker skips the first step.
 LOCAL_SGD = "local-sgd:period=4"
 TRICKLE = "trickle:one_in=3,delay=2"

@@ -3,6 +3,7 @@
 Each variant must give the gradient of one process. With the argument `attach`, it uses no DDP.
 """
 
+import atexit
 import copy
 import gc
 import itertools
@@ -83,6 +84,7 @@ def check(synchronized, batches, checkpoints):
 
 
 gc.freeze()  # Each new wrapper collects the garbage.
+atexit.register(gc.unfreeze)  # Triton would report its frozen objects as memory leaks.
 # A static graph also synchronizes the first piece.
 for variant in itertools.product(([-1], [0, -1]), (1, 2), (False, True)):
     check(*variant)

@@ -3,6 +3,7 @@
 Each worker prints each name, and then its error, if there is one.
 """
 
+import atexit
 import gc
 import sys
 
@@ -308,6 +309,7 @@ def gathers_objects():
 
 
 gc.freeze()  # It makes the collections below quick.
+atexit.register(gc.unfreeze)  # Triton would report its frozen objects as memory leaks.
 for name in sys.argv[1:]:
     outcome = "trained"
     try:

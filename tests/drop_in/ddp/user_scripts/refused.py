@@ -3,6 +3,7 @@
 Each worker catches the errors, and writes their types and messages to refused-RANK.json.
 """
 
+import atexit
 import gc
 import json
 import os
@@ -187,6 +188,7 @@ def different_rules():
 
 
 gc.freeze()  # It makes the collections below quick.
+atexit.register(gc.unfreeze)  # Triton would report its frozen objects as memory leaks.
 errors = {}
 for name in sys.argv[1:]:
     script = globals()[name]
