@@ -133,7 +133,10 @@ def _make_room(here: Process, trained: set[int], *, keeps_buffers: bool) -> None
     """Close sessions whose module was freed or is being reattached. All ranks must call this."""
     if not here.attachments:
         return
-    gc.collect()
+    # A DDP wrapper's reducer refers to the parameters from C++, where the collector cannot see it.
+    # So if the first collection frees a wrapper, only a second one can free its module.
+    if gc.collect() and any(attachment.owner() is not None for attachment in here.attachments):
+        gc.collect()
     earlier = [(attachment, attachment.owner()) for attachment in here.attachments]
     gone = [session is None for _, session in earlier]
     gone_on = here.groups.workers.allreduce_scalars(
