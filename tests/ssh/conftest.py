@@ -23,7 +23,8 @@ if sys.prefix == {prefix!r}:
         sys.path.insert(sys.path.index({packages!r}), {source!r})
     is_launcher = sys.orig_argv[1:3] == ["-m", "arignote"]
     is_agent = sys.orig_argv[-1].endswith("host.agent import main; main()")
-    if {pool!r} and (is_launcher or is_agent) and "ARIGNOTE_CONTROL" not in os.environ:
+    is_cold = "ARIGNOTE_CONTROL" in os.environ or os.path.exists({cold!r})
+    if {pool!r} and (is_launcher or is_agent) and not is_cold:
         sys.path.append({pool!r})
         from warm_start import stub
         sys.path.pop()
@@ -153,12 +154,13 @@ class Site:
 
     def __init__(self, top):
         self.project, self.homes, self.temporary = top / "my 'project'", top / "homes", top / "tmp"
-        self.bin = top / "bin"
+        self.bin, self._cold = top / "bin", top / "cold"
         start = START.format(
             prefix=sys.prefix,
             packages=sysconfig.get_path("purelib"),
             source=str(SOURCE),
             pool=stub.find_pool(),
+            cold=str(self._cold),
         )
         files = {
             "bin/ssh": f"#!{sys.executable} -SI\n{SSH}",
@@ -217,8 +219,14 @@ class Site:
         assert not self.processes() and not list(self.temporary.iterdir())
         return out, err
 
-    def customize(self, code):
-        """Run `code` at the start of every Python on every host."""
+    def customize(self, code, *, may_follow_imports=False):
+        """Run `code` at the start of every Python on every host.
+
+        A fork has already imported Arignote, and would miss a patch of a name that a module has
+        copied. All processes therefore start cold, unless you pass `may_follow_imports`.
+        """
+        if not may_follow_imports:
+            self._cold.touch()
         with (self.project.parent / "modules/sitecustomize.py").open("a") as file:
             file.write(f"{code}\n")
 
@@ -261,7 +269,7 @@ def site(tmp_path):
 @pytest.fixture
 def disk(site):
     """A folder beside the project that our agents on the other hosts do not see."""
-    site.customize(ONLY_HERE)
+    site.customize(ONLY_HERE, may_follow_imports=True)
     (folder := site.project.parent / "only here").mkdir()
     return folder
 
@@ -269,7 +277,7 @@ def disk(site):
 @pytest.fixture
 def homes(site):
     """Hide this host's home from `b`; return a function that gives a host files in its home."""
-    site.customize(OWN_HOMES)
+    site.customize(OWN_HOMES, may_follow_imports=True)
 
     def fill(host, *paths):
         for path in (site.homes / host / path for path in paths):

@@ -30,7 +30,6 @@ CRASHES = {
 
 
 @pytest.mark.parametrize("program", ["rsync", "tar"])
-@pytest.mark.cold
 def test_a_python_without_memfd_create_runs(site, program):
     (site.bin / ("tar" if program == "rsync" else "rsync")).unlink(missing_ok=True)
     if not (site.bin / program).exists():
@@ -104,7 +103,6 @@ def test_a_traceback_of_a_login_script_is_not_ours(site):
     assert "Traceback" not in err and "connection to me@b was lost" in err
 
 
-@pytest.mark.cold  # The imports must also succeed on such a host.
 def test_a_mac_is_refused_as_a_host(site):
     code = "import ctypes, psutil; sys.platform = 'darwin'; ctypes.CDLL = bug"
     site.customize(ON_HOST.format(home="b", process=AGENT, code=code))

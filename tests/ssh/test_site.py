@@ -16,7 +16,7 @@ with open(f"{os.environ['HOMES']}/started", "a") as file:
 
 @pytest.mark.parametrize("start", ["forked", pytest.param("cold", marks=pytest.mark.cold)])
 def test_all_processes_run_this_clone_and_only_the_launcher_and_the_agents_are_forked(site, start):
-    site.customize(REPORT)
+    site.customize(REPORT, may_follow_imports=True)
     site.run("")
     rows = [line.split("\t") for line in (site.homes / "started").read_text().splitlines()]
     assert {Path(file).resolve() for _, file, _ in rows} == {SOURCE / "arignote/__init__.py"}

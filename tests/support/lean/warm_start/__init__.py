@@ -13,7 +13,7 @@ calls `stub.hand_over`:
                 program.
 
 The `site` fixture of `tests/ssh` has no real torch. Its launcher and agents are forked from warm
-processes that have imported their part of Arignote, so `site.customize` runs after those imports.
+processes that have imported their part of Arignote, unless the test calls `site.customize`.
 Its workers always start cold.
 
 A fork differs from a cold start in its process id, its process group, its scheduling policy, and
