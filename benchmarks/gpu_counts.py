@@ -2,7 +2,7 @@
 
 The benchmark uses meta tensors and Triton's interpreter, so it needs no GPU.
 
-    PYTHONPATH=.venv/triton TRITON_INTERPRET=1 python benchmarks/gpu_counts.py
+    TRITON_INTERPRET=1 python benchmarks/gpu_counts.py
 
 The rule's own code runs on tensors without memory, for two senders, AdamW and a delay of 2. The
 bytes for a weight are those that Triton's interpreter loads and stores for a small tensor.

@@ -75,7 +75,7 @@ def main(seconds: float, as_json: bool) -> None:
         "MLP, 59 M parameters": (perceptron(2048, 14), torch.randn(16, 2048)),
         "ResNet-18, 8 images of 64 x 64": (residual(), images),
         "ResNet-18, channels_last": (
-            residual().to(memory_format=layout),  # type: ignore[call-overload]
+            residual().to(memory_format=layout),
             images.to(memory_format=layout),
         ),
     }
