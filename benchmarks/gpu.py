@@ -1,8 +1,7 @@
 """Measure Arignote on one GPU, which two emulated hosts share.
 
-    pip install -e '.[mpi]' transformers accelerate peft torchvision
-    sudo -E "$(which python)" benchmarks/gpu.py measure 'speed/gpt2/*' --out gpu.jsonl
-    python benchmarks/gpu.py report speed gpu.jsonl
+    python benchmarks/gpu.py measure 'speed/gpt2/*' --out gpu.jsonl
+    python benchmarks/gpu.py report speed --results gpu.jsonl
 
 Without patterns, `measure` runs all jobs, which `list` names. The emulated hosts need root
 privileges. See docs/benchmarks/gpu.md for the method.
@@ -94,11 +93,13 @@ def measure(
 
 @main.command()
 @click.argument("table", type=click.Choice(list(tables.TABLES)))
-@click.argument("results", type=click.Path(exists=True, dir_okay=False), default=plan.RESULTS)
-def report(table: str, results: str) -> None:
-    """Print a table from a file of results, by default from the published ones."""
+@click.option("--results", type=Path, default=Path("gpu.jsonl"), help="What `measure` has written.")
+def report(table: str, results: Path) -> None:
+    """Print a table from a file of results."""
     try:
-        click.echo(tables.table(table, plan.stored(Path(results))))
+        click.echo(tables.table(table, plan.stored(results)))
+    except OSError as error:
+        raise click.UsageError(f"cannot read the results: {error}") from None
     except KeyError as error:
         raise click.UsageError(f"this table needs the job {error}. Measure it first.") from None
 

@@ -3,6 +3,6 @@
 plan.py      the jobs, and the file of their results
 launch.py    runs a job on emulated hosts
 corpus.py    the text for the jobs that compare the loss
-tables.py    the tables of docs/benchmarks/gpu.md
+tables.py    the tables that `report` prints
 project/     the training scripts, which every job gets as its working directory
 """

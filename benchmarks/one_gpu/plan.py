@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
-RESULTS = ROOT / "docs/benchmarks/gpu.jsonl"
 
 type Result = dict[str, Any]
 

@@ -1,4 +1,4 @@
-"""Turn the GPU benchmark's results into the tables of docs/benchmarks/gpu.md."""
+"""Turn the GPU benchmark's results into Markdown tables."""
 
 from __future__ import annotations
 
