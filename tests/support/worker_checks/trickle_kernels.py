@@ -92,6 +92,8 @@ def compiles(backend, architecture, warp_size):
         assert not re.search(r"fmuladd|f(add|mul) (\w+ )*(contract|fast)", stages["llir"])
         # NVIDIA's assembler may fuse only products that name no rounding.
         assert not re.search(r"\bmul\.f32", stages.get("ptx", ""))
+        # Neighboring threads must read neighboring weights, not the same column of several rows.
+        assert "order = [0, 1]" not in stages["ttgir"]
 
     def reduce_to_nothing(remainder, bounds, scales, codes, *rest):
         with_triton.reduce(remainder, bounds, scales.clone(), codes.clone(), *rest)

@@ -19,9 +19,12 @@ from arignote.rules.trickle.passes import base, tables
 # A kernel can only read globals of this type.
 PROBES = tl.constexpr(256)
 """The samples that one program reads."""
-_ROWS = tl.constexpr(16)
+_ROWS = tl.constexpr(8)
 """The number of rows in a *tile*, the part of a block that a program holds in registers."""
 _COLUMNS = tl.constexpr(codec.COLUMNS)
+_TILE = tl.constexpr(_ROWS.value * codec.COLUMNS)
+"""A tile is flat. With two dimensions, Triton spread a warp over the rows, so that its memory
+accesses were not coalesced."""
 _MOST_HEIGHT = tl.constexpr(codec.MOST_HEIGHT)
 _ROUNDING_MARGIN = tl.constexpr(codec._ROUNDING_MARGIN)
 _AHEAD_LIMIT = tl.constexpr(base.AHEAD_LIMIT)
@@ -75,26 +78,32 @@ def _in_memory(row: tl.tensor, index: tl.tensor) -> Any:
 
 
 @triton.jit
+def _corrected(row: tl.tensor, numbers: tl.tensor) -> Any:
+    """Return a tensor's coefficients a and b with Adam's bias correction; see `origins.py`."""
+    # With SGD, or if the host has made the correction, the betas are 0, and these factors are 1.
+    counter = tl.load(row + tables.STEPS)
+    steps = tl.maximum(tl.load(counter.to(tl.pointer_type(tl.float32)), counter != 0, 1.0), 1.0)
+    root = tl.sqrt(1 - tl.exp(steps * tl.log(tl.load(numbers + tables.BETA2))))
+    divisor = 1 - tl.exp(steps * tl.log(tl.load(numbers + tables.BETA1)))
+    return tl.load(numbers + tables.A) * root / divisor, tl.load(numbers + tables.B) * root
+
+
+@triton.jit
 def _origin(
     row: tl.tensor,
     numbers: tl.tensor,
+    a: tl.tensor,
+    b: tl.tensor,
     weights: tl.tensor,
     at: tl.tensor,
     inside: tl.tensor,
     dtype: tl.constexpr,
 ) -> Any:
-    """Reconstruct the weights before the optimizer's update; see `origins.py`."""
+    """Reconstruct the weights before the optimizer's update, with a and b from `_corrected`."""
     first = _load(tl.load(row + tables.FIRST), at, inside, dtype)
     second = _load(tl.load(row + tables.SECOND), at, inside, dtype)
-    a = tl.load(numbers + tables.A)
-    b = tl.load(numbers + tables.B)
     origin = tl.load(numbers + tables.C) * weights + (a * first + b * second)
-    # If the host has made the bias correction, the betas are 0, and these factors are 1.
-    counter = tl.load(row + tables.STEPS)
-    steps = tl.maximum(tl.load(counter.to(tl.pointer_type(tl.float32)), counter != 0, 1.0), 1.0)
-    root = tl.sqrt(1 - tl.exp(steps * tl.log(tl.load(numbers + tables.BETA2))))
-    a = a * root / (1 - tl.exp(steps * tl.log(tl.load(numbers + tables.BETA1))))
-    of_adam = weights + a * first / (tl.sqrt(second) + b * root)
+    of_adam = weights + a * first / (tl.sqrt(second) + b)
     origin = tl.where(tl.load(row + tables.IS_ADAM) != 0, of_adam, origin)
     return _widen(_narrow(origin, dtype))
 
@@ -118,7 +127,9 @@ def sample(
     at = _in_memory(row, tl.load(probes + count + number, inside, 0))
     weights = _load(tl.load(row + tables.WEIGHTS), at, inside, dtype)
     if is_after_step:
-        origin = _origin(row, numbers + tensor * tables.NUMBER_COLUMNS, weights, at, inside, dtype)
+        own_numbers = numbers + tensor * tables.NUMBER_COLUMNS
+        a, b = _corrected(row, own_numbers)
+        origin = _origin(row, own_numbers, a, b, weights, at, inside, dtype)
         tl.store(samples + count * base.NEW + number, weights, inside)
         tl.store(samples + count * base.ORIGIN + number, origin, inside)
         old = tl.load(samples + count * base.OLD + number, inside, 0.0)
@@ -147,6 +158,12 @@ def _shifted(scale: tl.tensor, byte_count: tl.tensor) -> Any:
 
 
 @triton.jit
+def _in_each_row(of_columns: tl.tensor) -> Any:
+    """Repeat a value for each column in all rows of a tile."""
+    return tl.reshape(tl.broadcast_to(of_columns[None, :], (_ROWS, _COLUMNS)), (_TILE,))
+
+
+@triton.jit
 def _decode(
     scale: tl.tensor,
     codes: tl.tensor,
@@ -156,16 +173,18 @@ def _decode(
     shape: tl.tensor,
 ) -> Any:
     """Decode a message for one tile, returning a mask of the affected elements and their values."""
-    found = tl.load(codes + slot_at + tl.arange(0, _COLUMNS)[None, :]).to(tl.int32)
+    found = tl.load(codes + slot_at + tl.arange(0, _COLUMNS)).to(tl.int32)
     factor = tl.load(_shifted(scale, slot_at))
     band = factor.to(tl.int32, bitcast=True) & tl.load(shape + tables.BAND_BITS)
     first_row = band * tl.load(shape + tables.BAND_ROWS)
     levels = tl.load(shape + tables.LEVELS)
     # As on the CPU, code 0 adds 0 times the scale to the first row, which propagates a NaN.
     rest = tl.maximum(found - 1, 0)
-    multiple = tl.where(found == 0, 0, (rest // 2 % levels + 1) * (1 - 2 * (rest % 2)))
+    # This is (rest // 2) // levels. A GPU has no instruction for dividing integers.
+    row = (rest >> 1) * tl.load(shape + tables.INVERSE_LEVELS) >> tables.INVERSE_BITS
+    multiple = tl.where(found == 0, 0, ((rest >> 1) - row * levels + 1) * (1 - 2 * (rest & 1)))
     added = multiple.to(tl.float32) * (factor * share)
-    return rows == first_row + rest // 2 // levels, added
+    return rows == _in_each_row(first_row + row), _in_each_row(added)
 
 
 @triton.jit
@@ -180,6 +199,7 @@ def _keep_largest(
 @triton.jit
 def _keep_band(key: tl.tensor, picked: tl.tensor, keys: tl.tensor, largest: tl.tensor) -> Any:
     """Keep the per-column maxima of whichever band of rows has the largest element so far."""
+    keys, largest = tl.reshape(keys, (_ROWS, _COLUMNS)), tl.reshape(largest, (_ROWS, _COLUMNS))
     new_key = tl.max(keys, 0)
     new_picked = tl.sum(tl.where(keys == new_key[None, :], largest, 0.0), 0)
     is_larger = tl.max(new_key, 0) > tl.max(key, 0)
@@ -301,8 +321,8 @@ def advance(
     for band_offset in range(0, (stop - start).to(tl.int32), band_length):
         band_start = start + band_offset
         band_stop = tl.minimum(band_start + band_length, stop)
-        keys = tl.zeros((_ROWS, _COLUMNS), tl.int32)
-        largest = tl.zeros((_ROWS, _COLUMNS), tl.float32)
+        keys = tl.zeros((_TILE,), tl.int32)
+        largest = tl.zeros((_TILE,), tl.float32)
         first = _search(bounds, 1, tensors, band_start)
         last = _search(bounds, 1, tensors, band_stop - 1)
         # Triton 3.5 crashes if a `for` loop starts at the result of a `while` loop.
@@ -311,19 +331,20 @@ def advance(
             row = addresses + tensor * tables.ADDRESS_COLUMNS
             own_numbers = numbers + tensor * tables.NUMBER_COLUMNS
             memory = tl.load(row + tables.WEIGHTS).to(tl.pointer_type(dtype))
+            a, b = _corrected(row, own_numbers)
             begins = tl.load(bounds + tensor)
             low = (tl.maximum(begins, band_start) - start).to(tl.int32)
             high = (tl.minimum(tl.load(bounds + tensor + 1), band_stop) - start).to(tl.int32)
             for first_row in range(low // _COLUMNS, (high + _COLUMNS - 1) // _COLUMNS, _ROWS):
-                rows = first_row + tl.arange(0, _ROWS)[:, None]
-                place = rows * _COLUMNS + tl.arange(0, _COLUMNS)[None, :]
+                rows = first_row + tl.arange(0, _TILE) // _COLUMNS
+                place = first_row * _COLUMNS + tl.arange(0, _TILE)
                 inside = (low <= place) & (place < high)
                 at = start - begins + place
                 if tl.load(row + tables.PIXELS) > 1:
                     at = _in_memory(row, at)
 
                 weights = _widen(tl.load(memory + at, inside, 0))
-                origin = _origin(row, own_numbers, weights, at, inside, dtype)
+                origin = _origin(row, own_numbers, a, b, weights, at, inside, dtype)
                 origin = tl.where(
                     has_stepped & (_magnitude(origin) < _INFINITY_BITS), origin, weights
                 )
@@ -389,12 +410,12 @@ def reduce(
     band_length = tl.load(shape + tables.BAND_ROWS) * _COLUMNS
     for band_start in range(0, length, band_length):
         band_stop = tl.minimum(band_start + band_length, length)
-        keys = tl.zeros((_ROWS, _COLUMNS), tl.int32)
-        largest = tl.zeros((_ROWS, _COLUMNS), tl.float32)
+        keys = tl.zeros((_TILE,), tl.int32)
+        largest = tl.zeros((_TILE,), tl.float32)
         last_row = (band_stop - 1) // _COLUMNS
         for first_row in range(band_start // _COLUMNS, last_row + 1, _ROWS):
-            rows = first_row + tl.arange(0, _ROWS)[:, None]
-            place = rows * _COLUMNS + tl.arange(0, _COLUMNS)[None, :]
+            rows = first_row + tl.arange(0, _TILE) // _COLUMNS
+            place = first_row * _COLUMNS + tl.arange(0, _TILE)
             values = tl.load(memory + place, place < band_stop, 0.0)
             for sender in range(0, senders, 1):
                 at = sender * blocks + block

@@ -23,8 +23,10 @@ A, B, C, BETA1, BETA2, KEPT, STRETCH, AHEAD, NUMBER_COLUMNS = range(9)
 """The columns of `numbers_of`."""
 START, STOP, SCALES_AT, CODES_AT, FIRST_BLOCK, SEGMENT_COLUMNS = range(6)
 """The columns of `windows_of`."""
-HEIGHT, BAND_ROWS, BAND_BITS, LEVELS = range(4)
+HEIGHT, BAND_ROWS, BAND_BITS, LEVELS, INVERSE_LEVELS = range(5)
 """The items of `shape_of`."""
+INVERSE_BITS = 16
+"""`INVERSE_LEVELS` has this many fractional bits, which divide any 7-bit number exactly."""
 
 
 @cache
@@ -113,4 +115,5 @@ def windows_of(vector: Vector, code: SparseCodec, elements: int | None) -> list[
 
 def shape_of(code: SparseCodec) -> npt.NDArray[np.int32]:
     """Return the codec's dimensions as an int32 array for the Triton kernels."""
-    return np.array([code.height, code.rows, code.band_bits, code.levels], np.int32)
+    inverse = divide_up(1 << INVERSE_BITS, code.levels)
+    return np.array([code.height, code.rows, code.band_bits, code.levels, inverse], np.int32)

@@ -20,8 +20,9 @@ from arignote.rules.trickle.passes.base import Messages, Pass, Step, Vector
 _DTYPES = {torch.float32: tl.float32, torch.float16: tl.float16, torch.bfloat16: tl.int16}
 _ALIGNMENT = 16
 """Triton recompiles a kernel for pointers that are not aligned to this many bytes."""
-OPTIONS = {"enable_fp_fusion": False}
-"""Fused multiply-add would make the global weights differ bitwise from those on a CPU."""
+OPTIONS = {"enable_fp_fusion": False, "num_warps": 2}
+"""Fused multiply-add would make the global weights differ bitwise from those on a CPU. Two
+warps of an NVIDIA GPU have one thread for each column of a block."""
 
 
 class TritonPass(Pass):
