@@ -126,12 +126,12 @@ test-programs: setup $(PROGRAMS:%=$(OTHERS)/%/.ready)
 
 $(OTHERS)/torch/.shared: constraints.txt | $(READY)
 	@echo "setting up $(OTHERS) (a few minutes, 9 GB)"
-	@$(PYTHON) -m venv --without-pip $(@D)
+	@$(PYTHON) -m venv --clear --without-pip $(@D)
 	@$(UV) --python $(@D)/bin/python $(PINNED) torch torchvision torchaudio==2.11.1 nvidia-cuda-crt
 	@touch $@
 
 $(OTHERS)/%/.ready: $(WANTED)/%.txt pyproject.toml $(OTHERS)/torch/.shared | $(READY)
-	@$(PYTHON) -m venv --without-pip $(@D)
+	@$(PYTHON) -m venv --clear --without-pip $(@D)
 	@$(UV) --python $(@D)/bin/python --requirement $< --editable . \
 	  $(addprefix --override ,tests/support/programs/shared.txt $(wildcard $(WANTED)/$*.override))
 	@site=$$(echo $(@D)/lib/*/site-packages); shared=$$(realpath $(OTHERS)/torch/lib/*/site-packages); \

@@ -90,8 +90,8 @@ def _speed_jobs() -> Iterator[Job]:
         yield Job("speed", task, NONE, 5, steps, RATES[-1], "gloo")
         for rate in RATES:
             for peer in PEERS:
-                # PowerSGD starts with two steps of plain DDP.
-                lengths = (3, max(steps // 5, 3)) if "powersgd" in peer else (1, 2)
+                # DDP rebuilds its buckets in its second step, and PowerSGD starts after that.
+                lengths = (3, max(steps // 5, 3)) if "powersgd" in peer else (2, 3)
                 for backend in BACKENDS:
                     yield Job("speed", task, peer, *lengths, rate, backend)
 

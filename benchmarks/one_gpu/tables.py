@@ -116,11 +116,14 @@ def loss(results: Results) -> Iterator[Row]:
     """Yield GPT-2's validation losses, and the time that each method needs for the same loss."""
     yield ["method", "bandwidth", "validation loss", "steps needed", "step (ms)", "time (s)"]
     reference = results[f"loss/gpt2/one/steps={plan.LOSS_STEPS}"]
+    shortest = results[f"loss/gpt2/one/steps={min(plan.SHORTER_STEPS)}"]
 
     def row(name: str, rate: str, result: Result | None, step_ms: float) -> Iterator[Row]:
         if result is not None and not math.isnan(step_ms):
             steps = steps_needed(results, result["validation_loss"])
             figures = f"{steps:,.0f}", f"{step_ms:,.0f}", f"{steps * step_ms / 1e3:,.0f}"
+            if result["validation_loss"] > shortest["validation_loss"]:
+                figures = f"more than {figures[0]}", figures[1], f"more than {figures[2]}"
             yield [name, _bandwidth(rate), f"{result['validation_loss']:.3f}", *figures]
 
     for rate in plan.RATES:

@@ -1,10 +1,12 @@
 """What the releases have stored opens whole; scripts/write-fixtures wrote it."""
 
+import io
 import json
 import os
 import re
 import subprocess
 import sys
+import tarfile
 from dataclasses import replace
 from pathlib import Path
 
@@ -56,14 +58,16 @@ def test_a_stopped_run_resumes_to_the_undisturbed_weights(release, version, name
     run = Path("stopped", name)
     release(version, str(run))
     # The formula of trickle has changed. Only the old one can show that nothing stored is lost.
+    hosts = releases.cases(version)[name].get("hosts", "")
     with released_trickle.formula(version):
-        assert resume(run, releases.cases(version)[name].get("hosts", "")) == (stored.STOP, [])
+        assert resume(run, hosts) == (stored.STOP, [])
     try:
         stored.assert_close(stored.final_weights(run), expected(name, version))
     except AssertionError:
-        if "trickle" not in name or "MKL_CBWR" in os.environ:
+        if "trickle" not in name:
             raise
-        repeat_with_portable_products(request)
+        by_release = resumed_by_its_release(version, run, hosts, request.config.rootpath)
+        stored.assert_close(stored.final_weights(run), by_release)
     if version in (2, releases.NEWEST):
         # The same run shows that today's format still has all its keys.
         assert stored.pinned_keys(name)
@@ -74,21 +78,33 @@ def test_a_stopped_run_resumes_to_the_undisturbed_weights(release, version, name
         assert missing == set(), "see docs/formats.md"
 
 
-def repeat_with_portable_products(request):
-    """MKL's kernels for Intel round otherwise, and a last bit can change what trickle sends.
+RESUME_WITH_RELEASE = """
+import sys
+from pathlib import Path
+import stored
+from arignote.config.load import read_config, resolve
+run = Path(sys.argv[1])
+stored.train(resolve([("", read_config(run))]), run, hosts=sys.argv[2], resume=True)
+"""
 
-    The release itself then misses its stored weights. MKL only reads this variable at its start.
+
+def resumed_by_its_release(version, run, hosts, root):
+    """Return the weights that a release's own code reaches from its stopped run on this machine.
+
+    Other CPUs and versions of PyTorch round differently, and a last bit can change what trickle
+    sends. The release itself then misses its stored weights.
     """
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        f"--basetemp={Path.cwd()}/again",
-        request.node.nodeid,
-    ]
-    variables = {name: value for name, value in os.environ.items() if "PYTEST" not in name}
-    variables["MKL_CBWR"] = "COMPATIBLE"
-    subprocess.run(command, cwd=request.config.rootpath, env=variables, check=True)
+    folder = Path("by-release").resolve()
+    with tarfile.open(root / f"tests/formats/releases/format-{version}.tar.xz") as archive:
+        archive.extractall(folder)
+    command = "git", "archive", releases.COMMITS[version], "src", "tests", ":!*.xz"
+    with tarfile.open(fileobj=io.BytesIO(subprocess.check_output(command, cwd=root))) as archive:
+        archive.extractall(folder / "code")
+    helpers = next(folder.glob("code/tests/**/stored.py")).parent
+    variables = {"PYTHONPATH": f"{folder}/code/src:{helpers}", "TORCH_DEVICE_BACKEND_AUTOLOAD": "0"}
+    command = sys.executable, "-c", RESUME_WITH_RELEASE, run, hosts
+    subprocess.run(command, cwd=folder, env=os.environ | variables, check=True)
+    return stored.final_weights(folder / run)
 
 
 @pytest.mark.parametrize(("name", "senders"), [("trickle-adamw", 2), ("trickle-three", 3)])

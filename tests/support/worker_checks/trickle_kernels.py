@@ -1,6 +1,6 @@
 """Checks of trickle's Triton kernels that need no GPU; the argument names one.
 
-They have a process of their own, because torch behaves differently once it can import Triton.
+They have a process of their own, because Triton reads TRITON_INTERPRET when it is imported.
 """
 
 from __future__ import annotations
