@@ -66,8 +66,11 @@ def test_a_stopped_run_resumes_to_the_undisturbed_weights(release, version, name
     except AssertionError:
         if "trickle" not in name:
             raise
-        by_release = resumed_by_its_release(version, run, hosts, request.config.rootpath)
-        stored.assert_close(stored.final_weights(run), by_release)
+        if "MKL_CBWR" not in os.environ:
+            repeat_with_portable_products(request)
+        else:
+            by_release = resumed_by_its_release(version, run, hosts, request.config.rootpath)
+            stored.assert_close(stored.final_weights(run), by_release)
     if version in (2, releases.NEWEST):
         # The same run shows that today's format still has all its keys.
         assert stored.pinned_keys(name)
@@ -76,6 +79,23 @@ def test_a_stopped_run_resumes_to_the_undisturbed_weights(release, version, name
             # Its specs now spell out the options whose defaults have changed.
             missing = {key for key in missing if not key.endswith((".staleness", ".reader"))}
         assert missing == set(), "see docs/formats.md"
+
+
+def repeat_with_portable_products(request):
+    """MKL's kernels for Intel round otherwise, and a last bit can change what trickle sends.
+
+    The release itself then misses its stored weights. MKL only reads this variable at its start.
+    """
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        f"--basetemp={Path.cwd()}/again",
+        request.node.nodeid,
+    ]
+    variables = {name: value for name, value in os.environ.items() if "PYTEST" not in name}
+    variables["MKL_CBWR"] = "COMPATIBLE"
+    subprocess.run(command, cwd=request.config.rootpath, env=variables, check=True)
 
 
 RESUME_WITH_RELEASE = """
@@ -91,8 +111,7 @@ stored.train(resolve([("", read_config(run))]), run, hosts=sys.argv[2], resume=T
 def resumed_by_its_release(version, run, hosts, root):
     """Return the weights that a release's own code reaches from its stopped run on this machine.
 
-    Other CPUs and versions of PyTorch round differently, and a last bit can change what trickle
-    sends. The release itself then misses its stored weights.
+    A later PyTorch may round differently even with MKL's portable kernels.
     """
     folder = Path("by-release").resolve()
     with tarfile.open(root / f"tests/formats/releases/format-{version}.tar.xz") as archive:
