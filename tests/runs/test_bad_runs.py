@@ -64,7 +64,7 @@ def test_an_error_in_the_users_model_is_reported_once_with_its_traceback(cli: An
     )
     ended = cli("train", "mine.py:Mine", "-n", "2", "--out", "run", code=1)
     assert ended.err.count("Traceback (most recent call last)") == 1
-    assert "RuntimeError: mat1 and mat2 shapes cannot be multiplied" in ended.err
+    assert "RuntimeError: addmm: mat1 and mat2 shapes cannot be multiplied" in ended.err
     assert ended.err.startswith("arignote: worker ")
 
 

@@ -42,6 +42,7 @@ assert of_torch() == before
 
 attach(nn.Linear(2, 1))
 gc.collect()
+gc.collect()  # As in `attach`, freeing a module may take two collections.
 (dropped,) = process().attachments
 assert dropped.owner() is None
 process().close(dropped)

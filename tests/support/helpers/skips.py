@@ -13,6 +13,7 @@ EXPECTED = {
     # The release tests still need the history, because their other skip messages differ.
     "needs the history of this repository": "CI may run in a shallow clone.",
     "needs /usr/bin/python3.15": "Debian 13 and Ubuntu 24.04 have only older versions.",
+    "this torch has no TorchScript": "The pinned PyTorch has no `torch.jit.trace`.",
 }
 """The messages of the expected skips, and why they are acceptable."""
 

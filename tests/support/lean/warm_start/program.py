@@ -194,7 +194,7 @@ def run(request):
         else:
             path = os.path.join(request["folder"], target)
             loader = SourceFileLoader("__main__", path)
-            vars(main).update(__file__=path, __cached__=None, __loader__=loader)
+            vars(main).update(__file__=path, __loader__=loader)
             exec(compile(Path(path).read_bytes(), path, "exec"), vars(main))
     except SystemExit:
         raise
