@@ -110,6 +110,8 @@ TRIAL_GPT, TRIAL_RATIO = replace(GPT, steps=330), 3
 ROUND_SEEDS = range(5)
 """The part `rounds` repeats the end-to-end job with one machine, the no-communication baseline,
 `auto` and tuned PowerSGD. Each round has its own seed."""
+ROUND_GPT = replace(WHOLE_GPT, step_seconds=0.48)
+"""The rounds ran on a slower machine. Its step time, from `sizes/gpt`, keeps R the same."""
 
 PARTS = "sizes", "curve", "whole", "trial", "rounds", "loss"
 SIZES, CURVE, WHOLE, TRIAL, ROUNDS, LOSS = PARTS
@@ -163,7 +165,7 @@ class Run:
 
 def whole_run(method: str, seed: int, part: str = WHOLE) -> Run:
     """Return the run that measures a method's end-to-end time."""
-    return Run(part, WHOLE_GPT, method, WHOLE_RATIO, seed)
+    return Run(part, ROUND_GPT if part == ROUNDS else WHOLE_GPT, method, WHOLE_RATIO, seed)
 
 
 def target_run(run: Run) -> Run:
