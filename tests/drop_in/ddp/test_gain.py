@@ -130,7 +130,7 @@ def test_shares_that_were_given_are_not_advised_again(monkeypatch):
             "takes 40% .*set_requires_gradient_sync",
         ),
         # With so many hosts, auto would not hand over.
-        ([StepReport(1, 0.15, 0.15)] * 8, "abcdefgh", (True, "X"), "network takes .* use larger"),
+        ([StepReport(1, 0.11, 0.11)] * 8, "abcdefgh", (True, "X"), "network takes .* use larger"),
         ([WAITING, SLOW], ["a" * 60, "b" * 60], (), "of b{60} is .* a{60}.* --shares 2,1"),
     ],
 )

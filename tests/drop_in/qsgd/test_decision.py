@@ -63,12 +63,12 @@ def test_passes_in_which_files_fill_the_link_are_left_out(timing_of, monkeypatch
 @pytest.mark.parametrize(
     ("hosts", "link", "pays"),
     [
-        (2, 0.05, False),
-        (2, 0.07, True),
-        (4, 0.09, False),
-        (4, 0.11, True),
-        (8, 0.17, False),
-        (8, 0.2, True),
+        (2, 0.04, False),
+        (2, 0.06, True),
+        (4, 0.07, False),
+        (4, 0.09, True),
+        (8, 0.12, False),
+        (8, 0.15, True),
     ],
 )
 def test_more_hosts_need_a_longer_wait(hosts, link, pays):

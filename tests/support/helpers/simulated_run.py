@@ -22,7 +22,7 @@ from arignote.recorder.phases import HostClock
 from arignote.rules.trickle import cost as trickle_cost
 
 TRICKLE = "trickle"
-STEPS = {32: 1, 8: 1, 4: 1, TRICKLE: 1.04, 2: 1.03, 1: 1.06, 0.5: 1.2}
+STEPS = {32: 1, 8: 1, 4: 1, TRICKLE: 1.028, 2: 1.03, 1: 1.06, 0.5: 1.2}
 """The steps that each rule needs for the same loss on two hosts."""
 _BUCKETS = 12
 

@@ -12,8 +12,9 @@ from arignote.drop_in.qsgd.step import MARGIN, Timing
 
 # These extra steps were measured with a small GPT. See docs/benchmarks/loss.md.
 STEPS_FOR_SAME_LOSS: dict[float, float] = {32: 1, 8: 1, 4: 1, 2: 1.03, 1: 1.06, 0.5: 1.2}
-EXTRA_STEPS_PER_HOST = 0.02
-"""With `trickle`, the GPT needed 5% more steps on four hosts, and 12% more on eight."""
+EXTRA_STEPS_PER_HOST = 0.014
+"""This is a least-squares fit. With `trickle`, four tasks needed 1.3% more steps on two hosts on
+average, and the GPT needed 5% more on four hosts and 12% more on eight."""
 FACTORING = 0.25
 """The share of a step that low-rank gradients added in our CPU benchmark. `trickle` is compared
 with this estimate, so that a run need not try low-rank gradients before it switches."""
