@@ -39,6 +39,7 @@ from arignote.engine import faults
 from arignote.recorder.events import OUT_VARIABLE
 from arignote.session import changed_batches, children, no_exchange_warning
 from arignote.session.batches import BatchInfo, Loops
+from arignote.session.record import of_process
 
 if TYPE_CHECKING:
     # It imports the whole engine, which a script under qsgd does not need.
@@ -284,6 +285,7 @@ class Process:
             self._status = (status & 255) or None
         else:
             self._status = status
+        of_process.has_failed = self._status is not None
         if isinstance(status, int | None):
             raise SystemExit(status)
         # Python would print a message itself, and exit with status 1.

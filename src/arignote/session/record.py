@@ -40,6 +40,8 @@ class Record:
     has_wrapper: bool = False
     is_taken_over: bool = False
     """Whether a backward pass has gone through a DDP wrapper whose rule is fully set up."""
+    has_failed: bool = False
+    """Whether the script has called `sys.exit` with an error since it joined the run."""
     has_warned: bool = False
     has_named_same_batches: bool = False
     recorded: dict[str, Any] = field(default_factory=dict)

@@ -7,6 +7,7 @@ import pytest
 from arignote.base.errors import LostWorkerError
 from arignote.drop_in.speedup import simple_summary as module
 from arignote.recorder.phases import HostClock, Recorder
+from arignote.session.process import Process
 
 
 class Optimizer:
@@ -50,6 +51,7 @@ def run(monkeypatch):
     monkeypatch.setattr(module, "has_gate", lambda: run.has_gate)
     monkeypatch.setattr(module, "_has_group", lambda: run.has_group)
     monkeypatch.setattr(module.client, "ask", ask)
+    monkeypatch.setattr(module.of_process, "has_failed", False)
     run.steps, run.use_rule, run.end = steps, use_rule, end
     return run
 
@@ -89,6 +91,15 @@ def test_without_a_gate_the_bytes_are_given_only_if_all_of_them_cross_the_networ
         run.use_rule(hosts)
     run.steps(5)
     assert run.end()[0].partition("host sent ")[2].partition(" per")[0] == sent
+
+
+@pytest.mark.parametrize(("status", "lines"), [(None, 2), (0, 2), (1, 0), ("the loss is NaN", 0)])
+def test_a_script_that_exits_with_an_error_gets_no_summary(run, status, lines):
+    run.use_rule("ab")
+    run.steps(5)
+    with pytest.raises(SystemExit):
+        Process._exit(SimpleNamespace(), status)
+    assert len(run.end()) == lines
 
 
 def test_a_lost_gate_does_not_stop_the_script(run):

@@ -29,6 +29,7 @@ from arignote.comm.gate import client
 from arignote.comm.waiting import say
 from arignote.config.shares import parse_ratio
 from arignote.session.no_exchange_warning import at_normal_exit
+from arignote.session.record import of_process
 
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
@@ -94,8 +95,8 @@ class SimpleSummary:
         return math.nan
 
     def at_end(self) -> None:
-        """Print the summary, if the script has taken at least two steps."""
-        if not self._readings[1:]:
+        """Print the summary, if the script has taken at least two steps and has not failed."""
+        if of_process.has_failed or not self._readings[1:]:
             return
         steps, seconds, waited, sent = (b - a for a, b in zip(*self._readings, strict=True))
         waiting = min(waited / seconds, 1.0) if self._rule else None
