@@ -177,13 +177,14 @@ def auto_hands_over(
 
 
 def update_is_too_slow(update_seconds: float, wait_seconds: float) -> str:
-    """Explain that `auto` cannot switch because `trickle`'s update pass is too expensive."""
+    """Explain that `trickle`'s update pass is too expensive, although `auto` may switch later."""
+    start = "For now, auto does not switch to trickle because"
     if math.isinf(update_seconds):
-        return "a test of its update pass ran out of memory"
+        return f"{start} a test of its update pass ran out of memory."
     return (
-        f"its update pass would take about {1e3 * update_seconds:,.0f} ms per step, which leaves "
-        f"too little gain from saving the {1e3 * wait_seconds:,.0f} ms spent waiting for the "
-        "network"
+        f"{start} its update pass would take about {1e3 * update_seconds:,.0f} ms per step, which "
+        f"leaves too little gain from saving the {1e3 * wait_seconds:,.0f} ms spent waiting for "
+        "the network."
     )
 
 

@@ -216,6 +216,14 @@ def test_only_a_poor_estimate_comes_early_and_only_once(run):
     assert run.gains() == ["0.50"]
 
 
+def test_the_early_estimate_waits_while_the_rule_revises_its_choice(run):
+    run.begin(may_change=lambda: run.now < 100)
+    run.steps(24, wait=3.0)
+    assert run.lines == []
+    run.steps(40, wait=3.0)
+    assert run.gains() == ["0.50"]
+
+
 def test_the_summary_has_the_last_rule_and_the_speedup_of_the_whole_loop(run):
     run.begin(is_tuning=True, rule=lambda: "qsgd:bits=4")
     run.steps(5, wait=3.0)

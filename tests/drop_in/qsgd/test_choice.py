@@ -3,12 +3,14 @@
 import random
 from itertools import groupby
 from statistics import mode
+from unittest.mock import Mock
 
 import pytest
 import simulated_run
 from simulated_run import STEPS, TRICKLE, Job
 
 from arignote.base import wording
+from arignote.drop_in import driver
 from arignote.drop_in.auto import step_hooks, trial
 from arignote.drop_in.qsgd.choice import BitWidthTuner
 from arignote.drop_in.qsgd.report import QsgdReporter
@@ -153,7 +155,9 @@ def test_a_file_transfer_causes_no_switch(start, first):
 
 def test_a_slow_update_pass_prevents_the_switch_only_until_the_network_is_slower(start):
     run = start(Job(28, update=1, factoring=2))
-    assert run.train(100) == 4 and "update pass would take about 200 ms" in run.said[-1]
+    assert run.train(100) == 4
+    (message,) = run.said
+    assert "For now, auto does not switch to trickle because" in message and "200 ms" in message
     assert len(run.watched) == 3
     assert run.train(150, mbit=1) == TRICKLE
 
@@ -161,8 +165,33 @@ def test_a_slow_update_pass_prevents_the_switch_only_until_the_network_is_slower
 def test_an_update_pass_that_was_timed_during_slow_steps_is_timed_again(start):
     run = start(Job(28, update=0.2, factoring=2))
     run.train(7, seconds=3, mbit=3.5)
-    assert "update pass would take about 600 ms" in run.driver.report.obstacle
+    run.driver.report.at_end()
+    assert "update pass would take about 600 ms" in run.said[-1]
     assert run.train(100) == TRICKLE
+
+
+def test_a_slow_update_pass_does_not_repeat_the_choice_or_appear_in_a_later_one(start):
+    run = start(Job(160, update=1, factoring=2))
+    assert run.train(20) == 4 and len(run.said) == 1
+    watched = len(run.watched)
+    assert run.train(80) == 4 and len(run.watched) > watched
+    assert run.train(600, mbit=9000) == 32
+    assert len(run.said) == 2 and "trickle" not in str(run.said)
+
+
+def test_the_speedup_estimate_learns_that_the_choice_is_about_to_change(start, monkeypatch):
+    monkeypatch.setattr(driver, "meter", meter := Mock())
+    run = start(Job(28))
+    run.train(12, seconds=3)
+    assert run.train(2) == 8
+    run.driver.estimate_speedup(takes_shares=True)
+    (source,) = meter().begin.call_args.args
+    assert not (source.is_tuning or source.may_change())
+    run.train(7)
+    for _ in range(30):  # The estimate would be due after eight steps.
+        run.train(1)
+        assert source.may_change()
+    assert run.rules[-1] == TRICKLE
 
 
 def test_low_rank_gradients_give_way_to_trickle(start):

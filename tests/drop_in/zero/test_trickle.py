@@ -107,7 +107,7 @@ def test_auto_says_why_it_stays_on_qsgd(cli):
         "habit=engines": "several DeepSpeed engines",
     }
     _, said = run_cases(cli, "ab", "auto", [f"stays,{options}" for options in reasons])
-    given = re.findall("cannot switch to trickle because (.*)", said)
+    given = re.findall("not switch to trickle because (.*)", said)
     for reason, line in zip(reasons.values(), given, strict=True):
         assert re.search(reason, line), said
     assert "allow=trickle" not in said, "the option would not make these scripts switch"

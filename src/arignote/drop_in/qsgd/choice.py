@@ -60,7 +60,7 @@ class BitWidthTuner:
         self._expected_sizes = {one: one / 8 * low_rank_hosts for one in LOW_BITS if low_rank_hosts}
         self.latest = Timing(0.0, 0.0)
         self._timed = 4.0, 1.0, 0.0
-        """The bit width, the relative size and the overhead of the last window."""
+        """The bit width, the relative size and the coding time of the last window."""
         self.exact_bits = 32
         self.passes: float
         self.settled: Timing | None
@@ -142,10 +142,10 @@ class BitWidthTuner:
         # A wait that the network cannot explain may come from a GPU's codec, but not at 32 bits.
         wait = timing.wait if self.bits < BITS[-1] else timing.link
         self._overheads[self.bits] = wait
-        overhead = wait + self._low_slowdown * (self.bits < 4)
-        self._timed = self.bits, self._sizes({})[self.bits], overhead
+        coding = wait + self._low_slowdown * (self.bits < 4) - timing.link
+        self._timed = self.bits, self._sizes({})[self.bits], coding
         if self.bits < 4:
-            self._factoring = overhead - timing.link, self._timed[1]
+            self._factoring = coding, self._timed[1]
         self._is_due = True
 
     def _update_slowdown(self, timing: Timing) -> None:
@@ -222,10 +222,9 @@ class BitWidthTuner:
 
     def _costs(self, expected_sizes: Mapping[float, float]) -> dict[float, float]:
         """Return the cost of each bit width, as predicted from the last window."""
-        timing, (timed, timed_size, timed_overhead) = self.latest, self._timed
+        timing, (timed, timed_size, coding) = self.latest, self._timed
         # All widths get the same compute time, because it varies with the batches.
         computing = max(timing.step - timing.wait - self._slowdown, 0.0)
-        coding = timed_overhead - timing.link
         costs = {}
         for bits, size in self._sizes(expected_sizes).items():
             factor = size / timed_size
@@ -238,7 +237,7 @@ class BitWidthTuner:
                 overhead = max(overhead, link + factoring * min(size / its_size, 1))
             if bits in self._overheads:
                 # An old timing may promise more than the codec and the bandwidth can explain.
-                least = timed_overhead - coding - MARGIN * timing.transfer
+                least = timing.link - MARGIN * timing.transfer
                 overhead = max(self._overheads[bits] + self._low_slowdown * (bits < 4), least)
             costs[bits] = (computing + overhead) * cost.STEPS_FOR_SAME_LOSS[bits]
         return costs

@@ -19,8 +19,11 @@ class QsgdReporter:
     """Prints a message when the bit width is chosen, and when the kind of compression changes.
 
     Attributes:
-        obstacle: why `auto` stays on `qsgd` although `trickle` seemed faster, if it does.
+        has_choice: whether the bit width is confirmed, and no switch to `trickle` is in sight.
+        obstacle: why `auto` stays on `qsgd` for good although `trickle` seemed faster, if it does.
         late_obstacle: the reason to give if `trickle` later becomes faster.
+        lack_of_gain: why `auto` has not switched so far. The reason may not last, so it is only
+            added to a message that is due anyway.
         low_rank_obstacle: why low-rank gradients cannot be used, if they were called for.
         masked_matrices: the number of matrices that must not be sent as low-rank factors.
     """
@@ -33,7 +36,8 @@ class QsgdReporter:
     def __init__(self, name: str, choice: BitWidthTuner, hosts: int, *, prints: bool) -> None:
         QsgdReporter._models += 1
         self.name = name
-        self.obstacle = self.late_obstacle = self.low_rank_obstacle = ""
+        self.has_choice = False
+        self.obstacle = self.late_obstacle = self.lack_of_gain = self.low_rank_obstacle = ""
         self.masked_matrices = 0
         self._hosts = hosts
         self.sent_bytes = 0.0
@@ -70,11 +74,13 @@ class QsgdReporter:
         if self.late_obstacle and (self._choice.bits < 4 or self._choice.trickle_pays(self._hosts)):
             self.obstacle = self.late_obstacle
 
-    def end_pass(self, *, may_print: bool = True) -> None:
+    def end_pass(self, *, expects_trickle: bool) -> None:
         """Reset the byte count, and print the bit width if there is a new choice to report."""
         self.sent_bytes = 0.0
-        if may_print and self._prints and self._choice.settled:
-            self._print(self._choice.settled.sent_bytes)
+        timing = None if expects_trickle else self._choice.settled
+        self.has_choice = timing is not None
+        if timing is not None and self._prints:
+            self._print(timing.sent_bytes)
 
     def _print(self, size: float) -> None:
         choice, passes = self._choice, self.passes_per_step()
@@ -83,6 +89,7 @@ class QsgdReporter:
             self.obstacle,
         )
         low_rank_obstacle = self.low_rank_obstacle if choice.bits == 4 else ""
+        lack_of_gain, self.lack_of_gain = "" if obstacle else self.lack_of_gain, ""
         if kind != self._shown or not self._shown_reasons >= {obstacle, low_rank_obstacle}:
             self._shown = kind
             self._shown_reasons |= {obstacle, low_rank_obstacle}
@@ -94,7 +101,7 @@ class QsgdReporter:
                 script_bytes=choice.latest.script_bytes,
             )
             masked = wording.masked_matrices(self.masked_matrices if choice.bits < 4 else 0)
-            say(sentences(message, wording.no_low_rank(low_rank_obstacle), masked))
+            say(sentences(message, lack_of_gain, wording.no_low_rank(low_rank_obstacle), masked))
         is_costly = choice.bits < 32 or choice.is_fixed
         if passes and passes > 1 and is_costly and not self._has_reported_passes:
             self._has_reported_passes = True
@@ -109,5 +116,5 @@ class QsgdReporter:
 
     def at_end(self) -> None:
         """Print why `auto` did not switch, if training ended before a bit width was chosen."""
-        if self._prints and self.obstacle not in self._shown_reasons:
+        if self._prints and (self.lack_of_gain or self.obstacle not in self._shown_reasons):
             self._print(math.inf)

@@ -78,6 +78,8 @@ class Source:
     """Returns how many backward passes of a step wait for the network, or None if it is unknown."""
     is_tuning: bool = False
     """Whether the rule is tuning itself until the next `Meter.begin`."""
+    may_change: Callable[[], bool] = bool
+    """Returns whether the rule is about to revise its choice, which would outdate an estimate."""
     rule: Callable[[], str] = lambda: "trickle"
     sent_bytes: Callable[[], float] = float
     """Returns the bytes that the rule has sent from this host so far."""
@@ -315,7 +317,7 @@ class Meter:
             return
         self._receive()
         totals = self._totals
-        if self._has_spoken or self._is_tuning or not totals:
+        if self._has_spoken or self._is_tuning or self._source.may_change() or not totals:
             return
         gain = estimate.gain_of(totals, self._hosts())
         if gain < wording.WORTHWHILE and self._covered * totals[0].step >= _LEAST_SECONDS:
