@@ -99,7 +99,7 @@ class Plain:
 
 class FastLink(Plain):
     def train(self):
-        pretend_link(0.05)
+        pretend_link(0.03)
         super().train()
 
 
@@ -243,7 +243,7 @@ class OptimizerGoesOn(SecondStage):
         return torch.optim.AdamW(self.net.parameters(), 0.1)
 
     def second(self):
-        pretend_link(0.05)
+        pretend_link(0.03)
         self.model = self.wrap()
 
 
@@ -264,7 +264,7 @@ class ScalerGoesOn(SecondStage):
 
     def second(self):
         assert self.scaler.get_scale() == (4, 2)[self.rank]
-        pretend_link(0.05)
+        pretend_link(0.03)
         self.model = self.wrap()
 
     def step(self, step):
@@ -285,7 +285,7 @@ class FirstModelTrainsOn(Plain):
     def train(self):
         for step in range(LATER):
             self.step(step)
-        pretend_link(0.05)
+        pretend_link(0.03)
         other = Plain()
         for step in range(STEPS):
             self.step(step)
