@@ -35,6 +35,7 @@ NEWS = (
     "quantizing the gradients of ",
     "sending gradients uncompressed",
     "sending the gradients of ",
+    "keeping the current bit width ",
     "training ended with ",
     "the estimated speedup on 2 hosts ",
     "the global batch size is ",

@@ -112,6 +112,12 @@ def gradients_travel(
     return sentences(f"{action} [qsgd:bits={bits:g}]", _stays_synchronous(obstacle))
 
 
+def same_bits(model: str, bits: float, obstacle: str) -> str:
+    """Return the message for an obstacle that matters only after the bit width was printed."""
+    kept = f"keeping the current bit width{model and ' for '}{model} [qsgd:bits={bits:g}]"
+    return sentences(kept, _stays_synchronous(obstacle))
+
+
 def no_low_rank(obstacle: str) -> str:
     """Explain why the gradients are not compressed below 4 bits, if there is a reason."""
     return obstacle and f"Arignote cannot send smaller, low-rank gradients because {obstacle}."
@@ -145,7 +151,7 @@ def _stays_synchronous(obstacle: str | None) -> str:
 
 
 KEEPS_QSGD = r"\[qsgd:bits=[\d.]+\]"
-"""A pattern for the message of `gradients_travel`."""
+"""A pattern for the messages of `gradients_travel` and `same_bits`."""
 
 
 def auto_hands_over(
@@ -250,8 +256,8 @@ def summary(
         waiting: the fraction of a step that the workers spend waiting, if a step was timed.
         is_subgroup: whether only some workers train the model, so other groups are not counted.
     """
-    hosts = "In the process group of worker 0, each host" if is_subgroup else "Each host"
-    sent = f"{hosts} sent {_size(sent_bytes)} per step{sender and ', chiefly in '}{sender}"
+    host = ("In the process group of worker 0, the" if is_subgroup else "The") + " average host"
+    sent = f"{host} sent {_size(sent_bytes)} per step{sender and ', chiefly in '}{sender}"
     if waiting is not None:
         sent += f", and the workers spent {waiting:.0%} of each step on communication and waiting"
     return f"training ended with {rule}. {sent}."
@@ -268,10 +274,16 @@ def simple_summary(rule: str, seconds: float, sent_bytes: float, waiting: float 
     step = f"A step took {seconds * 1e3:,.0f} ms on average"
     if waiting is not None:
         step += f", of which worker 0 spent {waiting:.0%} on communication and waiting"
+    sent = "" if math.isnan(sent_bytes) else f"The first host sent {_size(sent_bytes)} per step"
+    if sent and not rule:
+        sent += (
+            f", or {8e-6 * sent_bytes / seconds:,.1f} Mbit/s. If that is close to the bandwidth of "
+            "your network, one machine may be faster"
+        )
     text = sentences(
         f"training ended with {rule or 'no rule'}",
         step,
-        "" if math.isnan(sent_bytes) else f"The first host sent {_size(sent_bytes)} per step",
+        sent,
         "" if rule else "Arignote can estimate the speedup only with a rule, such as --rule auto",
     )
     return f"{text}."
@@ -295,6 +307,18 @@ def gain(hosts: int, factor: float, cause: str) -> str:
         f"{estimate}, so training on this machine alone is probably as fast or faster",
         cause or "To get a speedup, add more or faster workers on the other hosts.",
     )
+
+
+def final_steps_gain(factor: float, *, is_tuning: bool) -> str:
+    """Explain a poor speedup of a loop whose final steps have the good speedup `factor`.
+
+    Args:
+        is_tuning: whether the cause is the rule's tuning, and not the script's other work.
+    """
+    final = f"The final steps had a speedup of up to {_times(factor)}"
+    if is_tuning:
+        return f"{final}, but tuning took much of this run. A longer run would gain more."
+    return f"{final}, but other work, such as evaluations or checkpoints, took most of this run."
 
 
 def _times(factor: float) -> str:

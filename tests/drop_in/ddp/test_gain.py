@@ -159,6 +159,7 @@ def run(monkeypatch):
 
     monkeypatch.setattr(meters, "HostClock", lambda: Clock(lambda: run.now))
     monkeypatch.setattr(meters, "time", SimpleNamespace(perf_counter=lambda: run.now))
+    monkeypatch.setattr(meters.pauses, "time", meters.time)
     monkeypatch.setattr(meters, "say", say)
     monkeypatch.setattr(meters.traffic, "by_sender", {})
     monkeypatch.setattr(meters.changed_batches, "current", None)
@@ -231,8 +232,8 @@ def test_the_summary_has_the_last_rule_and_the_speedup_of_the_whole_loop(run):
     run.steps(32, wait=0.25)
     run.end()
     assert run.lines == [
-        "training ended with trickle. Each host sent 2 kB per step, and the workers spent 20% of "
-        "each step on communication and waiting.",
+        "training ended with trickle. The average host sent 2 kB per step, and the workers spent "
+        "20% of each step on communication and waiting.",
         # One machine would compute 2 * 37 batches in 74 s, and this run took 60 s.
         "the estimated speedup on 2 hosts is at most 1.2x compared with this host alone. Waiting "
         "for the network takes 20% of each step. To sync less often, use larger batches or "
@@ -254,6 +255,34 @@ def test_an_evaluation_gets_no_speedup(run):
     run.steps(14)
     run.end()
     assert "spent 0% of each step" in run.lines[0] and run.gains() == ["1.5"]
+
+
+def pause(run, seconds):
+    with meters.pauses.counted():
+        run.now += seconds
+
+
+@pytest.mark.parametrize("is_switch", [False, True], ids=["a bandwidth test", "the switch"])
+def test_one_machine_would_not_need_arignotes_own_pauses(run, is_switch):
+    run.steps(5)
+    pause(run, 13 * is_switch)
+    run.steps(1, wait=13 * (not is_switch))
+    run.steps(14)
+    run.end()
+    assert run.gains() == ["1.2"]  # One machine would need 40 s, and this run took 32 s.
+
+
+@pytest.mark.parametrize(
+    ("paused", "evaluation", "words"),
+    [(30, 0, "tuning took much of this run. A longer"), (0, 900, "other work, such as evalu")],
+)
+def test_a_poor_estimate_is_explained_if_the_final_steps_gain(run, paused, evaluation, words):
+    run.steps(5)
+    pause(run, paused)
+    run.now += evaluation
+    run.steps(10)
+    run.end()
+    assert f"faster. The final steps had a speedup of up to 2.0x, but {words}" in run.lines[-1]
 
 
 @pytest.mark.parametrize("steps", [5, 40])
@@ -284,7 +313,7 @@ def test_a_short_run_gets_a_summary_even_without_the_reports_of_other_workers(ru
 def test_a_single_step_gets_a_summary_without_times(run):
     run.steps(1)
     run.end()
-    assert run.lines == ["training ended with trickle. Each host sent 0 kB per step."]
+    assert run.lines == ["training ended with trickle. The average host sent 0 kB per step."]
 
 
 def sending_steps(run, counts, *, begins_late, **options):
@@ -307,7 +336,7 @@ def sending_steps(run, counts, *, begins_late, **options):
 def test_the_summary_has_the_bytes_of_whole_steps(run, counts, begins_late):
     sending_steps(run, counts, begins_late=begins_late)
     run.end()
-    assert "Each host sent 8 kB per step" in run.lines[0]
+    assert "The average host sent 8 kB per step" in run.lines[0]
 
 
 def test_a_collective_after_the_last_step_is_neither_counted_nor_blamed(run):
@@ -322,7 +351,7 @@ def test_a_subgroup_gets_a_summary_without_an_estimate(run):
     sending_steps(run, [20], begins_late=False, has_all_workers=False)
     run.end()
     (line,) = run.lines + run.batch_lines
-    assert line.endswith("In the process group of worker 0, each host sent 8 kB per step.")
+    assert line.endswith("In the process group of worker 0, the average host sent 8 kB per step.")
 
 
 def test_a_subgroup_does_not_interrupt_the_timing_of_a_model_of_all_workers(run):
@@ -330,7 +359,7 @@ def test_a_subgroup_does_not_interrupt_the_timing_of_a_model_of_all_workers(run)
     run.begin(has_all_workers=False)
     run.steps(20)
     run.end()
-    assert "Each host sent" in run.lines[0] and run.gains() == ["2.0"]
+    assert "The average host sent" in run.lines[0] and run.gains() == ["2.0"]
 
 
 def test_a_graph_capture_keeps_the_summary_and_queries_no_event(run, monkeypatch):
@@ -340,7 +369,7 @@ def test_a_graph_capture_keeps_the_summary_and_queries_no_event(run, monkeypatch
     monkeypatch.setattr(meters.accelerator, "is_capturing", lambda _: True)
     assert not first.enter()
     run.end()
-    assert run.lines == ["training ended with trickle. Each host sent 8 kB per step."]
+    assert run.lines == ["training ended with trickle. The average host sent 8 kB per step."]
 
 
 def test_the_global_batch_is_printed_once_in_the_first_steps_while_the_rule_is_still_tuning(run):

@@ -54,7 +54,9 @@ def test_fsdp(cli, rule):
 @pytest.mark.slow
 def test_each_subgroup_has_its_own_settings_and_weights(cli):
     said = said_by_case(cli, "aabb", "qsgd", ["subgroups"])["subgroups"]
-    assert "In the process group of worker 0, each host sent" in said and "speedup" not in said
+    assert (
+        "In the process group of worker 0, the average host sent" in said and "speedup" not in said
+    )
 
 
 class Custom(torch.optim.Optimizer):

@@ -58,11 +58,12 @@ def run(monkeypatch):
 
 def test_without_a_rule_it_leaves_out_the_first_step_and_what_follows_the_last(run):
     run.steps(1, busy=60, size=10**9)
-    run.steps(20)
+    run.steps(20, size=2 * 10**6)
     run.now, run.sent = run.now + 60, run.sent + 10**9
     assert run.end() == [
-        "training ended with no rule. A step took 400 ms on average. The first host sent 2 kB per "
-        "step. Arignote can estimate the speedup only with a rule, such as --rule auto."
+        "training ended with no rule. A step took 400 ms on average. The first host sent 2.0 MB "
+        "per step, or 40.0 Mbit/s. If that is close to the bandwidth of your network, one machine "
+        "may be faster. Arignote can estimate the speedup only with a rule, such as --rule auto."
     ]
 
 

@@ -15,6 +15,7 @@ from arignote.drop_in.auto import step_hooks, trial
 from arignote.drop_in.qsgd.choice import BitWidthTuner
 from arignote.drop_in.qsgd.report import QsgdReporter
 from arignote.drop_in.qsgd.step import MeasuredLink, Timing
+from arignote.drop_in.speedup import pauses
 
 BANDWIDTHS = 1400, 280, 93, 28, 9.3, 2.8
 GIGABIT = MeasuredLink(1.25e8, 0.0005)
@@ -91,6 +92,21 @@ def test_an_obstacle_stays_and_is_reported_once_it_matters(start, is_early):
     run.train(100, mbit=20)
     run.obstacle = ""
     assert run.train(300, mbit=20) < 4 and UNSAFE in run.said[-1]
+
+
+def test_an_obstacle_that_matters_later_does_not_repeat_the_choice(start):
+    run = start(Job(200), obstacle=UNSAFE, low=())
+    run.train(100)
+    assert run.train(300, mbit=28) == 4
+    choice, reason = run.said
+    assert choice.startswith("quantizing") and UNSAFE not in choice
+    assert reason.startswith("keeping the current bit width") and UNSAFE in reason
+
+
+def test_the_last_checks_before_a_switch_count_as_a_pause(start, monkeypatch):
+    monkeypatch.setattr(pauses, "total_seconds", 0.0)
+    monkeypatch.setattr(pauses, "time", Mock(perf_counter=iter([1.0, 3.0]).__next__))
+    assert start(Job(28)).train(10) == TRICKLE and pauses.total_seconds == 2
 
 
 def test_a_check_for_skipped_steps_before_a_rest_prevents_a_late_switch(start, monkeypatch):

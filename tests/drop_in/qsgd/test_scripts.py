@@ -128,7 +128,7 @@ def test_fixed_bits_repeat_and_get_one_line(cli, script):
     line = "quantizing gradients to 8 bits (20.7 kB per step) [qsgd:bits=8]"
     choice, summary, gain = first.stderr.splitlines()
     assert choice == f"arignote: {line}" and "the estimated speedup on 2 hosts" in gain
-    assert summary.startswith("arignote: training ended with qsgd:bits=8. Each host sent 20.7 kB")
+    assert "training ended with qsgd:bits=8. The average host sent 20.7 kB" in summary
     assert second.stderr == ""
 
 
@@ -153,7 +153,7 @@ def test_a_short_run_prints_the_global_batch_size_once_and_a_summary(cli, rule, 
     lines = re.findall("the global batch size.*", first.stderr + second.stderr)
     assert lines == ["the global batch size is 8 (2 workers x 4 per worker)"], first.stderr
     *_, summary, gain = first.stderr.splitlines()
-    assert re.match("arignote: training ended with (qsgd:bits=(4|32)|trickle). Each host", summary)
+    assert re.match("arignote: training ended with (qsgd:bits=(4|32)|trickle). The ", summary)
     assert gain.startswith("arignote: the estimated speedup on 2 hosts")
 
 

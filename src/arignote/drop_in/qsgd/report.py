@@ -90,9 +90,8 @@ class QsgdReporter:
         )
         low_rank_obstacle = self.low_rank_obstacle if choice.bits == 4 else ""
         lack_of_gain, self.lack_of_gain = "" if obstacle else self.lack_of_gain, ""
-        if kind != self._shown or not self._shown_reasons >= {obstacle, low_rank_obstacle}:
+        if kind != self._shown:
             self._shown = kind
-            self._shown_reasons |= {obstacle, low_rank_obstacle}
             facts = self._shown_name, choice.bits, size, obstacle
             message = wording.gradients_travel(
                 *facts,
@@ -102,6 +101,10 @@ class QsgdReporter:
             )
             masked = wording.masked_matrices(self.masked_matrices if choice.bits < 4 else 0)
             say(sentences(message, lack_of_gain, wording.no_low_rank(low_rank_obstacle), masked))
+        elif new := {obstacle, low_rank_obstacle} - self._shown_reasons:
+            message = wording.same_bits(self._shown_name, choice.bits, obstacle * (obstacle in new))
+            say(sentences(message, wording.no_low_rank(low_rank_obstacle)))
+        self._shown_reasons |= {obstacle, low_rank_obstacle}
         is_costly = choice.bits < 32 or choice.is_fixed
         if passes and passes > 1 and is_costly and not self._has_reported_passes:
             self._has_reported_passes = True

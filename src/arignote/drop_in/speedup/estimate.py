@@ -79,21 +79,27 @@ def gain_of(reports: Sequence[StepReport], hosts: Sequence[str]) -> float:
 
 
 def gain_of_loop(
-    parts: Sequence[tuple[int, Sequence[StepReport]]], hosts: Sequence[str], seconds: float
-) -> float:
-    """Return the estimated speedup of a whole training loop that took `seconds`.
+    parts: Sequence[tuple[int, Sequence[StepReport]]],
+    hosts: Sequence[str],
+    seconds: float,
+    paused_seconds: float,
+) -> tuple[float, float]:
+    """Return the estimated speedup of a whole training loop, with and without its other work.
 
-    The time outside ordinary steps, as for evaluations and checkpoints, gets no speedup.
+    Other work is what the script does outside ordinary steps, such as evaluations and checkpoints.
+    It takes as long on one machine.
 
     Args:
         parts: the number of steps and the workers' reports for each part of the loop.
+        paused_seconds: the part of the loop's `seconds` that Arignote took outside ordinary steps.
     """
     times = [steps * max(report.step for report in reports) for steps, reports in parts]
     alone = sum(
         its * gain_of(reports, hosts) for its, (_, reports) in zip(times, parts, strict=True)
     )
-    other = max(seconds - sum(times), 0.0)
-    return (alone + other) / (sum(times) + other)
+    together = max(min(sum(times) + paused_seconds, seconds), sum(times))
+    other = max(seconds - together, 0.0)
+    return (alone + other) / (together + other), alone / together
 
 
 def verdict(

@@ -39,7 +39,7 @@ from arignote.comm.notes import Notes, Topic
 from arignote.comm.waiting import say
 from arignote.drop_in.qsgd.step import Timing
 from arignote.drop_in.shares.samplers import global_batches
-from arignote.drop_in.speedup import estimate, traffic
+from arignote.drop_in.speedup import estimate, pauses, traffic
 from arignote.drop_in.speedup.batch_size import BatchCounter
 from arignote.drop_in.speedup.estimate import Remedies, StepReport
 from arignote.drop_in.speedup.progress import progress
@@ -152,6 +152,9 @@ class Meter:
         self._stages: list[_Stage] = []
         self._first_step = self._last_step = 0.0
         """The times at which the first and the latest step ended."""
+        self._earlier_pauses = pauses.total_seconds
+        self._unusual_waits = 0.0
+        """The extra exchange time of unusual steps, as for a bandwidth test or a compilation."""
         self._reset()
 
     def _reset(self) -> None:
@@ -339,9 +342,17 @@ class Meter:
         facts = last.source.rule(), sum(last.sent_bytes.values()), _largest_sender(last), waiting
         say(wording.summary(*facts, is_subgroup=not last.source.has_all_workers))
         if timed:
-            parts = [(stage.steps, stage.reports) for stage in timed]
-            gain = estimate.gain_of_loop(parts, self._hosts(), self._loop_seconds())
-            say(self._verdict(timed[-1], gain))
+            say(self._verdict_on_loop(timed))
+
+    def _verdict_on_loop(self, stages: list[_Stage]) -> str:
+        parts, hosts = [(stage.steps, stage.reports) for stage in stages], self._hosts()
+        paused = pauses.total_seconds - self._earlier_pauses + self._unusual_waits
+        gain, of_steps = estimate.gain_of_loop(parts, hosts, self._loop_seconds(), paused)
+        final = estimate.gain_of(stages[-1].reports, hosts)
+        if gain < wording.WORTHWHILE <= final:
+            cause = wording.final_steps_gain(final, is_tuning=of_steps < wording.WORTHWHILE)
+            return wording.gain(len(set(hosts)), gain, cause)
+        return self._verdict(stages[-1], gain)
 
     def _loop_seconds(self) -> float:
         return self._last_step - self._first_step
@@ -417,6 +428,8 @@ class Meter:
         longest = _UNUSUAL * median([row["step"] for row in rows])
         usual = [row.values() for row in rows if row["step"] <= longest]
         whole, exchange, script = map(fmean, zip(*usual, strict=True))
+        unusual = (row["exchange"] for row in rows if row["step"] > longest)
+        self._unusual_waits += sum(max(seconds - exchange, 0.0) for seconds in unusual)
         explained = median_low([sum(step.explained or [math.inf]) for step in steps])
         link = min(source.link_seconds(exchange), exchange, explained)
         changed = changed_batches.current
