@@ -2,6 +2,7 @@
 
 import math
 import re
+import sys
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -22,6 +23,7 @@ from arignote.drop_in.checks.stalls import (
     awaited,
     describe_mismatch,
 )
+from arignote.drop_in.tracking.collectives import line_in
 
 NAMES = ["worker 0", "worker 1", "worker 2"]
 CALLS = {48: PASS, 49: PASS, 50: PASS}
@@ -152,6 +154,21 @@ def test_who_is_awaited():
     computing, in_forward = IN_PASS._replace(inside=""), IN_PASS._replace(inside=BUFFERS)
     assert of(in_forward, computing, own=in_forward) == "worker 2, which is at train.py:5"
     assert of(computing, computing, own=computing) == ""
+
+
+@pytest.mark.parametrize(
+    ("module", "file"),
+    [
+        ("__main__", "train.py"),
+        ("deepspeed", "deepspeed/__init__.py"),
+        ("library.data", "library/data/__init__.py"),
+        ("library.data", "library/data.py"),
+    ],
+)
+def test_a_line_names_the_file_within_its_package(module, file):
+    names = {"__name__": module, "sys": sys} | ({"__path__": []} if "__init__" in file else {})
+    frame = eval(compile("sys._getframe()", f"/somewhere/{file}", "eval"), names)
+    assert line_in(frame) == f"{file}:1"
 
 
 def test_the_passes_of_a_session_show_who_is_behind():

@@ -379,7 +379,8 @@ def _place_in(innermost: FrameType | None, name: str, skipped: Collection[str] =
             name = SAVE
         if not (module.startswith(_WRAPPERS) or module.partition(".")[0] in skipped):
             file = frame.f_code.co_filename.rpartition("/")[2]
-            if "." in module:  # A library's file has its path within the package.
-                file = module.replace(".", "/") + ".py"
+            is_package = "__path__" in frame.f_globals
+            if is_package or "." in module:  # A library's file has its path within the package.
+                file = module.replace(".", "/") + ("/__init__.py" if is_package else ".py")
             return CallSite(name, module, file, line)
     return CallSite(name, "", "torch", 0)
