@@ -343,8 +343,9 @@ def global_batch(samples: int, *factors: str, settings: str = "") -> str:
 def scheduler_repeats(workers: int) -> str:
     """Return the message that Accelerate steps the learning rate scheduler once per worker."""
     return (
-        "Accelerate advances the learning rate scheduler once per worker in every step. For a "
-        f"schedule or warmup that should last N steps, set its length to {workers} x N."
+        "Accelerate advances the learning rate scheduler once per worker in every step. Many "
+        "scripts already compensate for this. If your script does not, and a schedule or warmup "
+        f"should last N steps, set its length to {workers} x N."
     )
 
 
