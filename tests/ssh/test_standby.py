@@ -10,11 +10,14 @@ import sys
 from arignote.base.internals.launchers import import_torch_for_launcher
 import_torch_for_launcher()
 import torch.distributed.run
-print("torch._meta_registrations" in sys.modules, sys.get_lazy_imports())
+print(hasattr(sys.modules["torch._meta_registrations"], "__file__"))
+import torch._decomp  # torchrun imports this package when it logs an exception.
+from torch._meta_registrations import register_meta
+print(register_meta.__name__)
 """
 
 
 @pytest.mark.cold
-def test_the_meta_kernels_are_not_loaded():
+def test_the_meta_kernels_are_loaded_only_on_demand():
     printed = subprocess.check_output([sys.executable, "-c", PROGRAM], text=True)
-    assert printed.split() == ["False", "normal"]
+    assert printed.split() == ["False", "register_meta"]

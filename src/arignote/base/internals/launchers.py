@@ -13,6 +13,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from importlib import import_module
+from types import ModuleType
 from typing import Any
 
 from arignote.base.internals import registry
@@ -25,28 +26,28 @@ GROUPS_MODULE = "torch.distributed.distributed_c10d"
 _ACCELERATE = "accelerate.utils.launch"
 _CONFIG_OF_ACCELERATE = "accelerate.commands.config.config_args"
 _PARSER_OF_TRL = "trl.scripts.utils"
+_META_KERNELS = "torch._meta_registrations"
 
 
 def import_torch_for_launcher() -> None:
     """Import torch, but defer its meta kernels, which take a quarter of the time.
 
-    Use this only in a process that computes nothing. Any import of the kernels still loads them.
+    Use this only in a process that computes nothing. A placeholder stands for the kernels' module
+    until one of its names is used. A lazy import would not do, because torch's decompositions
+    cannot be imported before that module, and torchrun imports them when it logs an exception.
     """
-    if not hasattr(sys, "set_lazy_imports"):
-        import_module("torch")
-        return
 
-    def is_deferred(importer: str | None, name: str, members: tuple[str, ...] | None) -> bool:
-        return importer == name == "torch" and members == ("_meta_registrations",)
+    def load(name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        if sys.modules.get(_META_KERNELS) is placeholder:
+            del sys.modules[_META_KERNELS]
+        return getattr(import_module(_META_KERNELS), name)
 
-    mode, earlier_filter = sys.get_lazy_imports(), sys.get_lazy_imports_filter()
-    sys.set_lazy_imports_filter(is_deferred)
-    sys.set_lazy_imports("all")
-    try:
-        import_module("torch")
-    finally:
-        sys.set_lazy_imports(mode)
-        sys.set_lazy_imports_filter(earlier_filter)
+    placeholder = ModuleType(_META_KERNELS)
+    vars(placeholder)["__getattr__"] = load
+    sys.modules.setdefault(_META_KERNELS, placeholder)
+    import_module("torch")
 
 
 def patch_of_launcher(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> Patch:
