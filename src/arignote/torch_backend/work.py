@@ -19,6 +19,7 @@ from arignote.base.accelerator import Mark, SideStream
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.internals import not_compiled
 from arignote.base.internals.backend import below_autograd
+from arignote.base.internals.ddp import observable_wait
 from arignote.comm.group import GroupCommunicator, Message
 from arignote.comm.jobs import JobThread
 from arignote.torch_backend.like_nccl import track_future
@@ -127,6 +128,7 @@ class Queued(Completed):
         super().__init__(result)
         self._job, self._thread = job, thread
 
+    @observable_wait
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Wait for the operation and raise its error, if any. You can retry after a timeout."""
         if threading.current_thread() is self._thread and not self._job.done():
@@ -192,6 +194,7 @@ class Transfer(_Polled):
         self._comm, self._message, self._what, self._seconds = comm, message, what, seconds
         self.earlier: list[Callable[[float], object]] = []
 
+    @observable_wait
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Wait for the transfer and raise its error, if any. You can retry after a timeout."""
         seconds = timeout.total_seconds() if timeout else self._seconds
@@ -221,6 +224,7 @@ class Batch(_Polled):
         super().__init__([one for work in works for one in getattr(work, "tensors", ())])
         self._works = works
 
+    @observable_wait
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Wait for each operation and raise the first error, if any."""
         for work in self._works:

@@ -19,7 +19,7 @@ from arignote.base.internals import registry
 from arignote.base.internals.autograd import is_in_backward
 from arignote.base.internals.compiler import not_compiled
 from arignote.base.internals.imports import after_import
-from arignote.base.internals.patches import Change, Patch, patch_of_backward
+from arignote.base.internals.patches import Change, Holder, Patch, patch_of_backward
 from arignote.base.lazy import torch
 from arignote.base.log import logger
 
@@ -337,16 +337,30 @@ def patches_of_barriers(around: Callable[[Collective, Callable[[], Any]], Any]) 
     return _patches_of([one for one in _COLLECTIVES if "barrier" in one or "object" in one], around)
 
 
-def patch_of_waits(around: Callable[[Callable[[], Any]], Any]) -> Patch:
+_around_waits: list[Callable[[Callable[[], Any]], Any]] = []
+
+
+def observable_wait(original: Any) -> Callable[..., bool]:
+    """Decorate the `wait` of a subclass of `Work`, so that `patch_of_waits` applies to it."""
+
+    def wait(work: Any, *arguments: Any, **options: Any) -> Any:
+        run = functools.partial(original.__get__(work), *arguments, **options)
+        return _around_waits[-1](run) if _around_waits else run()
+
+    return not_compiled(wait)
+
+
+def patch_of_waits(around: Callable[[Callable[[], Any]], Any]) -> Change:
     """Return a patch that routes `Work.wait` of async collectives through `around(wait)`."""
 
-    def wrap(original: Any) -> Any:
-        def wait(work: Any, *arguments: Any, **options: Any) -> Any:
-            return around(functools.partial(original.__get__(work), *arguments, **options))
+    def make() -> Callable[[], None]:
+        _around_waits.append(around)
+        return Holder(lambda: _around_waits.remove(around), _wait_patch.hold().remove).remove
 
-        return not_compiled(wait)
+    return Change(make)
 
-    return Patch(lambda: torch.distributed.Work, "wait", wrap)
+
+_wait_patch = Patch(lambda: torch.distributed.Work, "wait", observable_wait)
 
 
 def _patches_of(names: Iterable[str], around: Callable[..., Any]) -> list[Patch]:
