@@ -24,6 +24,7 @@ import drawn_scripts
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel as DDP  # noqa: N817
@@ -299,6 +300,21 @@ def own_hook_after_a_forward_pass():
     return train(model)
 
 
+@habit(rounding=0.01)
+def fp16_hook_gives_way_to_quantization():
+    model = DDP(Net(), **SMALL)
+    model.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    model._set_static_graph()
+    return train(model)
+
+
+@habit(rounding=0.05)
+def bf16_hook_gives_way_to_quantization():
+    model = DDP(Net(), **SMALL)
+    model.register_comm_hook(state=model.process_group, hook=default_hooks.bf16_compress_hook)
+    return train(model)
+
+
 def own_hook_gets_the_buckets_of_ddp(when):
     """The gradients fit into one of DDP's default buckets, and into several of qsgd's."""
     net, sizes = Net(), []
@@ -375,6 +391,7 @@ def drawn(seed):
 def as_plain_ddp():
     with (
         mock.patch.object(with_qsgd._Qsgd, "hook_for", return_value=None),
+        mock.patch.object(with_qsgd._Qsgd, "may_compress", return_value=False),
         mock.patch("arignote.drop_in.qsgd.start.differing", lambda tensors, group: tensors),
     ):
         yield

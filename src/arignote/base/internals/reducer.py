@@ -1,8 +1,9 @@
 """Patches that register Arignote's communication hook on DDP's reducer, for `drop_in/qsgd`.
 
-A hook from the script takes precedence. A reducer accepts only one hook, and Accelerate, Lightning
-and DDP register theirs after the constructor, so ours is registered in the first forward pass. It
-is registered directly on the reducer, because the DDP module would pickle it.
+A hook from the script takes precedence, unless it only casts the gradients to 16 bits. A reducer
+accepts only one hook, and Accelerate, Lightning and DDP register theirs after the constructor, so
+ours is registered in the first forward pass. It is registered directly on the reducer, because the
+DDP module would pickle it.
 """
 
 from __future__ import annotations
@@ -87,6 +88,9 @@ class Rule(Protocol):
 
         This is called when the module is first used, which may happen on only one worker.
         """
+
+    def may_compress(self, wrapper: Wrapper) -> bool:
+        """Return whether the rule's hook is allowed to compress a DDP module's gradients."""
 
     def after_new_reducer(self, ddp: Any, old: Any) -> None:
         """Carry state over from the reducer `old`, which a reducer with other buckets replaces."""
@@ -284,6 +288,18 @@ def _build_default_reducer(ddp: Any) -> None:
         ddp.logger._set_static_graph()
 
 
+def _only_casts(ddp: Any, state: Any, hook: Any) -> bool:
+    """Return whether `hook` is PyTorch's fp16 or bf16 hook, and our hook can do its work."""
+    from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+
+    return (
+        hook in (default_hooks.fp16_compress_hook, default_hooks.bf16_compress_hook)
+        and (_dist().group.WORLD if state is None else state) is ddp.process_group
+        and hasattr(ddp, "reducer")
+        and not (has_our_reducer(ddp) or uses_python_reducer(ddp))
+    )
+
+
 def _has_names_of_buffers(ddp: Any) -> bool:
     """Return whether DDP's list and dictionary of buffers match. A script may change the list."""
     named = getattr(ddp, "named_module_buffers", {})
@@ -364,13 +380,15 @@ def _patches_for(rule: Rule) -> list[Patch]:
 
     def wrap_hook_of_script(original: Any) -> Any:
         @functools.wraps(original)
-        def register_comm_hook(ddp: Any, *arguments: Any, **options: Any) -> None:
+        def register_comm_hook(ddp: Any, state: Any, hook: Any) -> None:
+            if _only_casts(ddp, state, hook) and rule.may_compress(Wrapper(ddp)):
+                return
             if _HAS_OUR_BUCKETS in vars(ddp) and not has_our_reducer(ddp):
                 if ddp.reducer in _slots:
                     ddp._lazy_init_ran = False  # The next forward pass calls `move_late_hook`.
                 else:
                     _restore_buckets(ddp, rule)
-            original(ddp, *arguments, **options)
+            original(ddp, state, hook)
 
         return register_comm_hook
 
