@@ -25,6 +25,19 @@ def test_equal_buffers_are_skipped_and_slow_ones_are_named(cli, hosts, way):
     assert not any("of buffers" in one.stderr for one in others)
 
 
+@pytest.mark.parametrize(("blocks", "are_skipped"), [(2, False), (24, True)])
+def test_the_index_tables_of_many_attention_blocks_are_skipped(monkeypatch, blocks, are_skipped):
+    broadcast = BufferBroadcast(None, torch.device("cpu"))
+    monkeypatch.setattr(broadcast, "_largest", int)
+    monkeypatch.setattr(broadcast, "_send_seconds", lambda send, size: size / 1e6)
+    monkeypatch.setattr(broadcast, "_check_seconds", lambda tensors: 0.001)
+    monkeypatch.setattr(broadcast, "_are_equal", lambda tensors: [True] * len(tensors))
+    tables = {f"index{n}": torch.zeros(49, 49, dtype=torch.int64) for n in range(blocks)}
+    sent = []
+    broadcast.run({"running_mean": torch.zeros(2048), **tables}, sent.extend)
+    assert [one.shape for one in sent] == [(2048,)] + [(49, 49)] * (0 if are_skipped else blocks)
+
+
 @pytest.mark.parametrize(
     ("seconds_for", "is_slow"),
     [

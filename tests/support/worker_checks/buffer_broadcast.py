@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP  # noqa: N817
 
-from arignote.drop_in.ddp.buffer_broadcast import LARGE_BYTES, BufferBroadcast
+from arignote.drop_in.ddp.buffer_broadcast import LARGE_BYTES, LEAST_TOTAL_BYTES, BufferBroadcast
 
 RANK, SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 DEVICES, *NAMES = sys.argv[1:]
@@ -24,7 +24,7 @@ if DEVICE.type == "cuda":
     torch.cuda.set_device(DEVICE)
 dist.init_process_group("gloo" if "c" in DEVICES else "nccl", timeout=timedelta(seconds=280))
 LAST = SIZE - 1
-FLOATS = LARGE_BYTES // 4
+FLOATS = LEAST_TOTAL_BYTES // 4
 CHECKS = {}
 
 
@@ -103,10 +103,10 @@ def only_changed_buffers_are_sent():
     def run():
         model = wrapped(
             table=torch.arange(FLOATS * 1.0),
-            below=torch.zeros(FLOATS - 1),
+            below=torch.zeros(LARGE_BYTES // 4 - 1),
             labels=torch.zeros(FLOATS, dtype=torch.int64),
             turned=torch.zeros(FLOATS // 2, 4).T,
-            mask=torch.ones(LARGE_BYTES + 3, dtype=torch.bool),
+            mask=torch.ones(LEAST_TOTAL_BYTES + 3, dtype=torch.bool),
             unset=torch.full((FLOATS,), torch.nan),
             later=None,
         )
@@ -149,9 +149,9 @@ def only_large_buffers_cost_a_collective_and_a_wait():
 
     with network(1e7):
         for steps in (0, 2):
-            ours = costs(FLOATS - 1, steps)
+            ours = costs(FLOATS // 3, steps)
             with as_plain_ddp():
-                assert ours == costs(FLOATS - 1, steps) and ours[0] == 0, ours
+                assert ours == costs(FLOATS // 3, steps) and ours[0] == 0, ours
         large = costs(FLOATS, 2)
     assert large[0] == 1 and large[1] <= ours[1] + 1, (large, ours)
 

@@ -28,7 +28,10 @@ from arignote.drop_in.qsgd.start import cpu_checksums, equal_on_all_ranks
 from arignote.drop_in.speedup import traffic
 from arignote.replica.constants import mixed_sum_on_device
 
-LARGE_BYTES = 1 << 18
+LARGE_BYTES = 1 << 14
+"""This includes the index tables of windowed attention, but not the statistics of batch norms."""
+LEAST_TOTAL_BYTES = 1 << 18
+"""The large buffers are compared only if they have at least this size together."""
 _MOST_PROBE_BYTES = 1 << 23
 _PROBE_SECONDS = 0.03
 _PROBE_LATENCIES = 4
@@ -76,9 +79,9 @@ class BufferBroadcast:
             for name, size in sizes.items()
             if size >= LARGE_BYTES and _is_plain(buffers[name])
         }
+        tensors, size = list(large.values()), sum(sizes[name] for name in large)
         # A CUDA graph would replay the outcome of one comparison.
-        if large and not accelerator.is_capturing(self._device):
-            tensors, size = list(large.values()), sum(sizes[name] for name in large)
+        if size >= LEAST_TOTAL_BYTES and not accelerator.is_capturing(self._device):
             if not self._measured_bytes / 2 < size < self._measured_bytes * 2:
                 self._measure(tensors, size, send)
             if self._compares:
@@ -126,7 +129,7 @@ class BufferBroadcast:
         latency = min(self._send_seconds(send, 1) for _ in range(_TIMED_CHECKS))
         self._bytes_per_second = measure_rate(
             lambda probe: max(self._send_seconds(send, probe) - latency, _LEAST_SECONDS),
-            LARGE_BYTES // 2,
+            LEAST_TOTAL_BYTES // 2,
             min(size, _MOST_PROBE_BYTES),
             max(_PROBE_SECONDS, _PROBE_LATENCIES * latency),
             confirms=True,
